@@ -26,6 +26,7 @@ def test_released_paths_are_relative_links(directory):
         assert link.is_file()
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
 def test_a_script_that_imports_its_neighbor_runs_through_its_link(tmp_path):
     command = [sys.executable, TOOLS / "launch_bench.py", "--help"]

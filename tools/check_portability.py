@@ -46,7 +46,9 @@ def _uses(node: ast.AST) -> Iterator[str]:
         case ast.Import(names=aliases):
             yield from filter(BANNED_NAME.fullmatch, (alias.name for alias in aliases))
         case ast.ImportFrom(module=str(module), names=aliases):
-            yield from filter(BANNED_NAME.fullmatch, [module, *(f"{module}.{each.name}" for each in aliases)])
+            yield from filter(
+                BANNED_NAME.fullmatch, [module, *(f"{module}.{alias.name}" for alias in aliases)]
+            )
         case ast.Attribute(value=ast.Name(id=module), attr=name):
             yield from filter(BANNED_NAME.fullmatch, [f"{module}.{name}"])
         case ast.keyword(arg=name) if name in BANNED_KEYWORDS:

@@ -96,8 +96,12 @@ def peer(
     if stop:
         if config is not None or ephemeral:
             raise ConfigError("--stop can only be combined with --runtime-dir.")
+        from frogzmq.cli.query import PeerQuery
+
         report_unknown_variables()
-        _stop(locate_runtime_dir(explicit=runtime)[0])
+        with PeerQuery(locate_runtime_dir(explicit=runtime)[0]) as running:
+            running.stop()
+            print(f"Stopped peer {running.welcome.who.name} (pid {running.welcome.pid}).")
         return
     from frogzmq.daemon.main import run
 
@@ -203,12 +207,8 @@ def run(  # noqa: PLR0913  one parameter per option
     """
     report_unknown_variables()
     flags = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every, "alone": alone}
-    hooks = hook_options.read_hooks(
-        team,
-        as_backend,
-        nnodes,
-        flags | {"whole_batches": whole_batches, "follow": False if no_follow else None},
-    )
+    flags |= {"whole_batches": whole_batches, "follow": False if no_follow else None}
+    hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
     if team and nnodes is not None and ":" not in nnodes:
         count = as_range(nnodes, "--nnodes")[0]
         nnodes = f"{count}:{count}"
@@ -240,10 +240,15 @@ def run(  # noqa: PLR0913  one parameter per option
         "--env": env,
         "--detach": detach,
         "--queue": queue,
+        "--sweep": sweep,
+        "--rerun": rerun,
+        "--gpus": gpus,
+        "--retries": retries,
+        "--time-limit": time_limit,
+        "--gpu-memory": gpu_memory,
+        "--max-restarts": max_restarts is not None,
     }
-    given |= {"--sweep": sweep, "--rerun": rerun, "--gpus": gpus}
-    given |= {"--retries": retries, "--time-limit": time_limit, "--gpu-memory": gpu_memory}
-    for option, value in (given | {"--max-restarts": max_restarts is not None}).items():
+    for option, value in given.items():
         if value:
             raise ConfigError(
                 f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
@@ -754,21 +759,10 @@ def sim(
     """
     from frogzmq.workbench.simulator.main import run_scenarios, show_scenarios
 
-    if scenarios:
-        raise typer.Exit(
-            0
-            if run_scenarios(scenarios, peers=peers or (), seed=seed, as_json=as_json)
-            else EXIT_CHECK_FAILED
-        )
-    show_scenarios()
+    if not scenarios:
+        show_scenarios()
+    elif not run_scenarios(scenarios, peers=peers or (), seed=seed, as_json=as_json):
+        raise typer.Exit(EXIT_CHECK_FAILED)
 
 
 app.command("version")(show_version)
-
-
-def _stop(directory: Path) -> None:
-    from frogzmq.cli.query import PeerQuery
-
-    with PeerQuery(directory) as running:
-        running.stop()
-        print(f"Stopped peer {running.welcome.who.name} (pid {running.welcome.pid}).")

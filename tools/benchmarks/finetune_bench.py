@@ -48,7 +48,7 @@ def parse_arguments():
 
 
 def bytes_sent():
-    return sum(each.bytes_sent for name, each in psutil.net_io_counters(pernic=True).items() if name != "lo")
+    return sum(nic.bytes_sent for name, nic in psutil.net_io_counters(pernic=True).items() if name != "lo")
 
 
 def pair_machines(directory, machines):
@@ -165,12 +165,12 @@ def main():
     )
     for system in args.systems.split(","):
         results = run_system(args, system)
-        first_at = max(each["first"][0] for each in results)
-        first_s = first_at - max(each["started_at"] for each in results)
-        step_s = (max(each["ended_at"] for each in results) - first_at) / (args.steps - 1)
-        first_mb = sum(each["first"][1] for each in results) / 1e6
-        step_mb = (sum(each["sent"] for each in results) / 1e6 - first_mb) / (args.steps - 1)
-        loss = statistics.mean(each["loss"] for each in results if "loss" in each)
+        first_at = max(result["first"][0] for result in results)
+        first_s = first_at - max(result["started_at"] for result in results)
+        step_s = (max(result["ended_at"] for result in results) - first_at) / (args.steps - 1)
+        first_mb = sum(result["first"][1] for result in results) / 1e6
+        step_mb = (sum(result["sent"] for result in results) / 1e6 - first_mb) / (args.steps - 1)
+        loss = statistics.mean(result["loss"] for result in results if "loss" in result)
         print(
             f"| {system} | {first_s:.1f} | {first_mb:.1f} | {step_s:.2f} | {step_mb:.2f} | {loss:.4f} |",
             flush=True,

@@ -50,7 +50,7 @@ class Site:
 
     def launch(self) -> float:
         (self.project / "train.py").write_text(f"print({time.time_ns()})\n", encoding="utf-8")
-        share = ["--share", "data"] * (self.project / "data").exists()
+        share = ["--share", "data"] if (self.project / "data").exists() else []
         arguments = ["run", "--on", "all", "--nproc-per-node", "1", *share, "train.py"]
         started_at = time.monotonic()
         output_of(self.launcher.start(*FROGZMQ, *arguments, cwd=self.project))
@@ -80,9 +80,9 @@ def main() -> None:
         }
         for site in sites.values():
             site.write_project(args.files)
-        rounds = [{name: site.launch() for name, site in sites.items()} for _ in range(args.runs + 1)]
+        runs = [{name: site.launch() for name, site in sites.items()} for _ in range(args.runs + 1)]
     for name in sites:
-        first, *times = (each[name] for each in rounds)
+        first, *times = (run[name] for run in runs)
         summary = f"median {statistics.median(times):.2f} s, {min(times):.2f} to {max(times):.2f} s"
         print(f"{name}: first launch {first:.2f} s; repeated launches: {summary}")
 

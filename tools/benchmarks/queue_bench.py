@@ -133,11 +133,12 @@ class Site:
             process.cpu_percent()
         time.sleep(window_s)
         print(
-            f"CPU, {title}:", ", ".join(f"{name} {each.cpu_percent()}%" for name, each in processes.items())
+            f"CPU, {title}:",
+            ", ".join(f"{name} {process.cpu_percent()}%" for name, process in processes.items()),
         )
 
     def measure_resume(self) -> None:
-        """The first job of each worker. The one that is not the keeper has yet to download the files."""
+        """Time each worker's first job. The one that is not the keeper has yet to download the files."""
         delays = []
         for worker in self.workers:
             resumed_at = time.time()
@@ -151,7 +152,9 @@ class Site:
         since = time.time()
 
         def delays() -> list[float]:
-            pairs = (zip(each.times("ends"), each.times("starts")[1:], strict=False) for each in self.workers)
+            pairs = (
+                zip(worker.times("ends"), worker.times("starts")[1:], strict=False) for worker in self.workers
+            )
             return [start - end for end, start in chain(*pairs) if end >= since]
 
         self.hold.unlink()
@@ -161,7 +164,7 @@ class Site:
         print(f"From a script's end to the next start, {title}: {_summarize(delays())}")
 
     def _are_busy(self) -> bool:
-        return all(len(each.times("starts")) > len(each.times("ends")) for each in self.workers)
+        return all(len(worker.times("starts")) > len(worker.times("ends")) for worker in self.workers)
 
 
 def _summarize(times: Sequence[float]) -> str:

@@ -37,7 +37,7 @@ def create(path, sizes):
     torch.manual_seed(0)
     model = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, **sizes))
     model.save_pretrained(path)
-    return sum(each.nbytes for each in model.parameters())
+    return sum(param.nbytes for param in model.parameters())
 
 
 def load(path, budget, variant=""):
@@ -69,7 +69,7 @@ def train_steps(model, samples, steps):
     """Yield the duration of each step."""
     import torch
 
-    optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], 1e-3)
+    optimizer = torch.optim.AdamW([param for param in model.parameters() if param.requires_grad], 1e-3)
     for _ in range(steps):
         tokens = torch.randint(VOCABULARY, (samples, SAMPLE_TOKENS))
         started = time.perf_counter()
@@ -109,8 +109,8 @@ def train_and_merge(path, budget, output, variant):
 def largest_difference(first, second):
     from transformers import LlamaForCausalLM
 
-    ours, theirs = (LlamaForCausalLM.from_pretrained(each).state_dict() for each in (first, second))
-    return max((ours[name] - each).abs().max().item() for name, each in theirs.items())
+    ours, theirs = (LlamaForCausalLM.from_pretrained(path).state_dict() for path in (first, second))
+    return max((ours[name] - tensor).abs().max().item() for name, tensor in theirs.items())
 
 
 def throttle_reads(seconds_per_byte):

@@ -145,7 +145,7 @@ def docs_of(source: str) -> dict[str, str]:
 DOCS: dict[str, str] = {}
 for _path in [
     *Path(messages.__file__).parent.glob("*.py"),
-    *(Path(each.__file__) for each in (frames, limits)),
+    *(Path(module.__file__) for module in (frames, limits)),
 ]:
     DOCS |= docs_of(_path.read_text("utf-8"))
 

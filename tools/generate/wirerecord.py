@@ -77,7 +77,7 @@ ADVICE = """\
 Processes with the old and the new format cannot work together. Either undo the change, or:
 1. Raise PROTOCOL in frogzmq/wire/messages/__init__.py.
 2. Run wirerecord.py, wirevectors.py and wiredoc.py in tools/generate/ with python.
-3. Add the new protocol to CHANGELOG.md and to the compatibility table in DESIGN.md.
+3. Add the new protocol to CHANGELOG.md and to the table of formats in docs/development/compatibility.md.
 If nothing that is sent has changed, as after renaming a class, edit tests/wire/record.txt by hand instead."""
 
 
@@ -206,7 +206,7 @@ class Description:
         else:
             for index, (name, hint) in enumerate(get_type_hints(cls, include_extras=True).items()):
                 position = f" (field {index})" if issubclass(cls, tuple) else ""
-                optional = " (optional)" * (name in getattr(cls, "__optional_keys__", ()))
+                optional = " (optional)" if name in getattr(cls, "__optional_keys__", ()) else ""
                 yield f".{name}{position}{optional}: {self.type(hint)}"
 
     def type(self, hint: Any) -> str:
@@ -255,7 +255,7 @@ class Description:
 def _rules(item: Any) -> dict[str, Any]:
     """Return the constraints that one item of an ``Annotated`` type puts on a field."""
     if isinstance(item, FieldInfo):
-        rules = {key: value for each in item.metadata for key, value in _rules(each).items()}
+        rules = {key: value for constraint in item.metadata for key, value in _rules(constraint).items()}
         return rules | {key: getattr(item, key) for key in FIELD_SETTINGS if getattr(item, key)}
     if hasattr(item, "func"):  # a validator or serializer
         return {type(item).__name__: True}
@@ -274,8 +274,9 @@ def describe(sources: Mapping[str, str]) -> list[str]:
         module, _, name = path.rpartition(".")
         description.add_constant(path, getattr(_import(module), name))
     for module, source in sources.items():
-        for name, value in _constants(module, source) if _matches(module, FORMAT_MODULES) else ():
-            description.add_constant(name, value)
+        if _matches(module, FORMAT_MODULES):
+            for name, value in _constants(module, source):
+                description.add_constant(name, value)
         for payload, patterns in UNTYPED.items():
             if _matches(module, patterns):
                 description.lines.update(f"keys in {payload}: {keys}" for keys in _dict_keys(source))

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from pydantic import BaseModel
 
+from frogzmq.text import plural
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import GLOO, VARIANTS
 
@@ -75,7 +76,7 @@ class Cell(BaseModel):
 
     @property
     def title(self) -> str:
-        ranks = f"{self.ranks_per_host} rank{'s' if self.ranks_per_host > 1 else ''} per machine"
+        ranks = f"{plural(self.ranks_per_host, 'rank')} per machine"
         return f"{ranks}, gradient_as_bucket_view {'on' if self.bucket_view else 'off'}"
 
 

@@ -51,6 +51,8 @@ CAPTIONS = {
         "operations. The row that extends furthest to the right is the straggler.",
     ),
 }
+YES_NO = {True: "yes", False: "no", None: "-"}
+EQUALITY = {True: "equal", False: "DIFFERENT", None: "-"}
 Table = list[list[str]]
 
 
@@ -93,14 +95,11 @@ def tables(records: Sequence[Record]) -> list[tuple[str, Table]]:
     for record in records:
         for cell in cells(record):
             if cell.rows:
-                titled_tables += [
-                    (f"{record.title}: {cell.title}", times_table(cell)),
-                    ("", results_table(cell)),
-                ]
-        if len(variants_table(record)) > 1:
-            titled_tables.append(
-                (f"{record.title}: variants (not equivalent to DDP)", variants_table(record))
-            )
+                titled_tables.append((f"{record.title}: {cell.title}", times_table(cell)))
+                titled_tables.append(("", results_table(cell)))
+        variants = variants_table(record)
+        if len(variants) > 1:
+            titled_tables.append((f"{record.title}: variants (not equivalent to DDP)", variants))
     return titled_tables
 
 
@@ -123,12 +122,10 @@ def _section(record: Record, plot_files: Sequence[str]) -> list[str]:
     parts = [f"## {record.title}", _setup_paragraph(record)]
     for cell in cells(record):
         if cell.rows:
-            parts += [
-                f"### {cell.title}",
-                _markdown_table(times_table(cell)),
-                _markdown_table(results_table(cell)),
-            ]
-            parts.append(_markdown_table(_traffic_table(cell, record)))
+            parts.append(f"### {cell.title}")
+            parts += map(
+                _markdown_table, [times_table(cell), results_table(cell), _traffic_table(cell, record)]
+            )
     for name in plot_files:
         title, caption = CAPTIONS[Path(name).stem.rpartition("-")[2]]
         parts += [f"![{title}]({name})", f"*{title}. {caption}*"]
@@ -212,11 +209,11 @@ def results_table(cell: Cell) -> Table:
         [
             row.system,
             _losses(row),
-            "" if row.system == GLOO else _yes_no(row.same_loss),
-            _equal(row.ranks_equal),
-            _equal(row.repeats_equal),
+            "" if row.system == GLOO else YES_NO[row.same_loss],
+            EQUALITY[row.ranks_equal],
+            EQUALITY[row.repeats_equal],
             f"`{row.hashes[0][:12]}`" if len(row.hashes) == 1 else "-",
-            "" if row.system == GLOO else _yes_no(row.as_gloo),
+            "" if row.system == GLOO else YES_NO[row.as_gloo],
         ]
         for row in cell.rows
     ]
@@ -250,7 +247,7 @@ def variants_table(record: Record) -> Table:
             labels = [row.system, cell.title, _runs(row)]
             table.append([*labels, _number(row.median_s), _range(row), _losses(row), used])
             sent = f"{sum(row.sent) / record.settings.steps / 1e6:.3g}" if row.sent else "-"
-            table[-1] += [_number(row.steps_per_s), sent, _equal(row.ranks_equal)]
+            table[-1] += [_number(row.steps_per_s), sent, EQUALITY[row.ranks_equal]]
     return table
 
 
@@ -279,14 +276,6 @@ def _number(value: float | None) -> str:
 
 def _percent(value: float | None) -> str:
     return "-" if value is None else f"{value:.0%}"
-
-
-def _yes_no(value: bool | None) -> str:
-    return "-" if value is None else "yes" if value else "no"
-
-
-def _equal(value: bool | None) -> str:
-    return "-" if value is None else "equal" if value else "DIFFERENT"
 
 
 def _inline_code(text: str) -> str:

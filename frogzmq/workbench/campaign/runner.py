@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.compat import module_command
+from frogzmq.text import format_duration
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import RunSpec
 from frogzmq.workbench.lab.emulator import LabError
@@ -32,9 +33,8 @@ STARTUP_ALLOWANCE_S = 180.0
 
 def default_timeout_s(record: Record) -> float:
     """Return the default timeout, after which a run is considered stuck."""
-    return STARTUP_ALLOWANCE_S + record.settings.steps * (
-        TIMEOUT_FACTOR * record.floor_s + record.settings.pace
-    )
+    step_s = TIMEOUT_FACTOR * record.floor_s + record.settings.pace
+    return STARTUP_ALLOWANCE_S + record.settings.steps * step_s
 
 
 def run_campaign(record: Record, path: Path, timeout_s: float, log: Callable[[str], None]) -> None:
@@ -43,7 +43,7 @@ def run_campaign(record: Record, path: Path, timeout_s: float, log: Callable[[st
     total = len(pending) + len(record.runs)
     for index, spec in enumerate(pending):
         remaining_s = record.estimate_remaining_s(pending[index:])
-        eta = "" if remaining_s is None else f" (about {_format_duration(remaining_s)} remaining)"
+        eta = "" if remaining_s is None else f" (about {format_duration(remaining_s)} remaining)"
         log(f"[{len(record.runs) + 1}/{total}] {spec}{eta}")
         result = execute_run(spec, record, timeout_s)
         record.runs.append(result)
@@ -56,10 +56,6 @@ def run_campaign(record: Record, path: Path, timeout_s: float, log: Callable[[st
                 f"  {result.elapsed_s:.2f} s, held-out loss {loss:#.6g} "
                 f"({result.wall_s:.0f} s including setup)"
             )
-
-
-def _format_duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 100 else f"{seconds / 60:.0f} min"
 
 
 class RunOutput:
@@ -80,11 +76,9 @@ class RunOutput:
         """Return a description of the failure, or "" if the run succeeded."""
         if exit_code == 0 and len(self.results) == world_size:
             return ""
-        summary = (
-            f"Timed out after {timeout_s:.0f} s"
-            if exit_code == 124  # The exit code that ``lab.run.run`` returns on timeout.
-            else f"A rank exited with code {exit_code}"
-        )
+        summary = f"A rank exited with code {exit_code}"
+        if exit_code == 124:  # The exit code that ``lab.run.run`` returns on timeout.
+            summary = f"Timed out after {timeout_s:.0f} s"
         last_lines = [
             f"rank {rank}: {tail[-1][:MAX_LINE_CHARS]}" for rank, tail in sorted(self.tails.items())
         ]

@@ -8,6 +8,7 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict, Field
 
 from frogzmq.errors import ConfigError
+from frogzmq.text import plural
 from frogzmq.types import Mode, Order
 from frogzmq.workbench.lab.layout import Congestion
 
@@ -129,7 +130,7 @@ class RunSpec(BaseModel):
     repeat: int
 
     def __str__(self) -> str:
-        per_host = f"{self.ranks_per_host} rank{'s' if self.ranks_per_host > 1 else ''} per machine"
+        per_host = f"{plural(self.ranks_per_host, 'rank')} per machine"
         return f"{self.system}, {per_host}, bucket view {'on' if self.bucket_view else 'off'}"
 
 

@@ -58,8 +58,11 @@ def find_device(name: str) -> torch.device:
 
 def describe_torch() -> str:
     toolkits = {"CUDA": "cuda", "ROCm": "hip", "XPU": "xpu"}
-    versions = {label: getattr(torch.version, name, None) for label, name in toolkits.items()}
-    return ", ".join([torch.__version__, *(f"{label} {each}" for label, each in versions.items() if each)])
+    parts = [str(torch.__version__)]
+    for label, name in toolkits.items():
+        if version := getattr(torch.version, name, None):
+            parts.append(f"{label} {version}")
+    return ", ".join(parts)
 
 
 def record_device(rank: Rank) -> None:

@@ -85,7 +85,8 @@ class Reference:
 
     def follow(self, team: Team) -> None:
         """Take the team's current step."""
-        self._incomplete_steps += len(team.global_indices) < BATCH_SIZE  # one is normal when a member joins
+        if len(team.global_indices) < BATCH_SIZE:
+            self._incomplete_steps += 1  # one is normal when a member joins
         if self._incomplete_steps > STEPS:
             raise WrongResult("The team leaves out the device's gradients, because they are not finite.")
         torch.autograd.backward(compute_loss(self._training.model, self._data[team.global_indices]))
@@ -107,7 +108,7 @@ def _has_both_members(team: Team) -> bool:
 
 
 def _join(rank: Rank) -> None:
-    """As rank 1, train until the team is stopped, and save each step's values for rank 0."""
+    """Train as rank 1 until the team is stopped, and save each step's values for rank 0."""
     training = Training(rank.device, seed=1)
     team = _create_team(training, "doctor", None)
     while not (rank.directory / "may-join").exists():  # the parent process has a deadline

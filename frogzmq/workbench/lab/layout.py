@@ -316,12 +316,12 @@ class Layout(_LayoutModel):
         data = self.model_dump(by_alias=True, exclude_none=True)
         for link in (*data["hosts"], *data["uplinks"], *data["networks"]):
             link |= {key: f"{link[key]:.6f}bit" for key in ("up", "down")}
-            link["queue"] = (
-                link["queue"] if isinstance(link["queue"], int) else _format_seconds(link["queue"])
-            )
+            if not isinstance(link["queue"], int):
+                link["queue"] = _format_seconds(link["queue"])
         for path in (data, *data["paths"], *data["networks"]):
             path |= {key: _format_seconds(path[key]) for key in ("delay", "jitter") if key in path}
-            path |= {key: f"{path[key] * 100:.9f}%" for key in ("loss",) if key in path}
+            if "loss" in path:
+                path["loss"] = f"{path['loss'] * 100:.9f}%"
         if not self.uplinks:
             del data["uplinks"]  # Releases that lack this key can still read the data.
         return data

@@ -193,7 +193,8 @@ def stats(lab: Annotated[str, typer.Argument(help="Name of a running lab.")]) ->
 @app.command()
 def down(lab: Annotated[str, typer.Argument(help="Name of the lab. Defaults to all labs.")] = "") -> None:
     """Stop and remove labs, including any left behind by a killed command."""
-    for manifest in [_find_lab(lab)] if lab else list_labs():
+    manifests = [_find_lab(lab)] if lab else list_labs()
+    for manifest in manifests:
         take_down(manifest)
         print(f"Lab {manifest.name} is down.")
 
@@ -210,14 +211,10 @@ def floor(
     bounds = loaded_layout.host_lower_bounds_s(nbytes) + loaded_layout.uplink_lower_bounds_s(nbytes)
     for link, seconds in zip(links, bounds, strict=True):
         print(f"{link.name:16} up {link.up / 1e6:g} down {link.down / 1e6:g} Mbit/s: {seconds:.3f} s")
-    print(
-        f"Lower bound for an all_reduce of {size}, from the slowest link: "
-        f"{loaded_layout.slowest_link_bound_s(nbytes):.3f} s"
-    )
-    print(
-        "Lower bound from the total bandwidth of all links: "
-        f"{loaded_layout.total_bandwidth_bound_s(nbytes):.3f} s"
-    )
+    slowest_s = loaded_layout.slowest_link_bound_s(nbytes)
+    total_s = loaded_layout.total_bandwidth_bound_s(nbytes)
+    print(f"Lower bound for an all_reduce of {size}, from the slowest link: {slowest_s:.3f} s")
+    print(f"Lower bound from the total bandwidth of all links: {total_s:.3f} s")
 
 
 def _find_lab(name: str) -> LabManifest:

@@ -58,7 +58,9 @@ def bring_up(namespace: str, device: str, *addresses: str) -> None:
 
 def command_in(namespace: str, command: Sequence[str], hostname: str = "") -> list[str]:
     """Wrap ``command`` so that it runs in a namespace. The wrapper execs it, so the pid stays the same."""
-    return ["ip", "netns", "exec", namespace, *((*_WITH_HOSTNAME, hostname) if hostname else ()), *command]
+    if hostname:
+        command = [*_WITH_HOSTNAME, hostname, *command]
+    return ["ip", "netns", "exec", namespace, *command]
 
 
 def enter(namespace: str) -> None:

@@ -76,7 +76,8 @@ class SimNetwork:
         corrupted = False
         if lossy:
             copies = 0 if self._rng.random() < model.loss else 1
-            copies += self._rng.random() < model.duplicate
+            if self._rng.random() < model.duplicate:
+                copies += 1
             corrupted = self._rng.random() < model.damage
         jitter = self._rng.random() * model.jitter_s
         arrival_delay_s = self._free_at[key] + model.delay_s + jitter - self.world.now

@@ -111,7 +111,7 @@ def test_interrupted_campaign_resumes(tmp_path: Path, monkeypatch: pytest.Monkey
     specs = schedule(record().settings)
     assert executed == [*specs[:3], *specs[2:]]
     assert [result.turn for result in read_record(path).runs] == specs
-    assert log[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on (about 10 s remaining)")
+    assert log[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on (about 10.0s remaining)")
 
     runner.run_campaign(resume_record(path, record(repeats=3)), path, 60, log.append)
     assert len(read_record(path).runs) == 6
