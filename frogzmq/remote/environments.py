@@ -233,16 +233,14 @@ def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
 
 
 def _digest_files(root: Path, paths: Sequence[Path]) -> str:
-    parts = [[path.relative_to(root).as_posix(), _digest_file(path)] for path in paths if path.is_file()]
+    parts = []
+    for path in filter(Path.is_file, paths):
+        hasher = blake3()
+        with path.open("rb") as file:
+            while block := file.read(1 << 20):
+                hasher.update(block)
+        parts.append([path.relative_to(root).as_posix(), hasher.hexdigest()])
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
-
-
-def _digest_file(path: Path) -> str:
-    hasher = blake3()
-    with path.open("rb") as file:
-        while block := file.read(1 << 20):
-            hasher.update(block)
-    return hasher.hexdigest()
 
 
 # ------------------------------------------------------------------------------------------ the cache

@@ -35,9 +35,8 @@ def lacks_memory(device: Device, min_bytes: int | None) -> bool:
     """Return whether a device is too small for a job, or is filled by other programs."""
     if device.memory_bytes is None:
         return False
-    if min_bytes is None:
-        return _free_bytes(device) < MIN_FREE_FRACTION * device.memory_bytes
-    return _free_bytes(device) < min_bytes
+    needed = MIN_FREE_FRACTION * device.memory_bytes if min_bytes is None else min_bytes
+    return _free_bytes(device) < needed
 
 
 def _free_bytes(device: Device) -> int:

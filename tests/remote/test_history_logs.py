@@ -52,11 +52,11 @@ def test_the_newest_launch_keeps_its_log_and_a_locked_one_is_pruned_later(histor
     assert (history.log(old, A).size, history.log(new, A).size) == (0, 500)
 
 
-def test_logs_says_once_that_a_log_was_deleted(history, tmp_path, capsys):
+def test_logs_says_once_that_a_log_was_deleted(history, capsys):
     _, deleted, _ = (add_run(history, number, size) for number, size in enumerate([0, 10, 100]))
     history.prune()
     with JobDisplay("logs") as display:
-        printer = LogPrinter(Mock(calls=Mock(directory=tmp_path)), display)
+        printer = LogPrinter(Mock(history=history), display)
         for job in list_jobs({}, history.runs()) * 2:
             assert printer.print(job, A) == ""
     [message] = capsys.readouterr().err.splitlines()

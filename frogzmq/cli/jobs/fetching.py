@@ -12,7 +12,6 @@ from pathlib import Path
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.client.downloads import use_content
 from frogzmq.client.store import FetchCanceled, StoreClient
-from frogzmq.config import state_dir
 from frogzmq.errors import FrogError, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
@@ -40,7 +39,6 @@ class Fetch:
         self._cluster = cluster
         self._job = job
         self._display = display
-        self._records = Records(state_dir(cluster.calls.directory))
         self._name = quote_job(job.full_name)
 
     def results(self, output: Path | None, silent: Collection[Machine] = ()) -> bool:
@@ -52,7 +50,7 @@ class Fetch:
         job, say = self._job, self._display.say
         if not job.info.output:
             return True
-        launch = self._records.launch(job.job_id)
+        launch = self._cluster.records.launch(job.job_id)
         # The working directory of the launch may have been moved or deleted.
         directory = output or (Path(launch.directory) if launch and Path(launch.root).is_dir() else None)
         if directory is None:
@@ -76,7 +74,7 @@ class Fetch:
                 f"has not reported the end of the job. To fetch the rest later, run `{command}`."
             )
         elif len(received) == len(machines):
-            self._records.settle(job.job_id)
+            self._cluster.records.settle(job.job_id)
         return is_stored
 
     def other_files(self, directory: Path | None) -> bool:
@@ -118,7 +116,12 @@ class Fetch:
             return {}, True
         runtime = self._cluster.calls.directory
         delivery = Delivery(
-            self._job, directory, self._records, self._display.say, kind, is_requested=self._is_requested
+            self._job,
+            directory,
+            self._cluster.records,
+            self._display.say,
+            kind,
+            is_requested=self._is_requested,
         )
         try:
             replies = self._request(machines, command, other_files=kind == "others")
@@ -215,7 +218,7 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
     elif silent:
         problem = f"{join_names(machine.name for machine in silent)} cannot be reached"
     else:
-        Records(state_dir(cluster.calls.directory)).settle(awaited.id)
+        cluster.records.settle(awaited.id)
         if job is not None:  # it has no results
             return
         problem, later = "no worker has them any more", "Another machine may have fetched them."
@@ -231,13 +234,12 @@ def warn_about_unfetched(
     """Name this machine's other unfetched results that seem to belong into the output directory."""
     if not contents.output:
         return
-    records = Records(state_dir(cluster.calls.directory))
     names = []
     for job in list_jobs(answers):
         info = job.info
         is_open = job.results is Results.UNFETCHED and info.job_id != awaited_id
         if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):
-            project = records.project(launch_id(info))  # its directory may have been renamed
+            project = cluster.records.project(launch_id(info))  # its directory may have been renamed
             if project and (Path(project.root) == contents.root or not os.path.isdir(project.root)):
                 names.append(job.full_name)
     if names:

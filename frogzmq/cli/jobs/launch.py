@@ -102,12 +102,12 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
             seal_instruction(cluster.keys, [], spec)  # fails if it is too large
             machines = find_machines(cluster, options.on) if demand.is_named else cluster.machines
             answers = _survey(cluster, machines, demand)
-            _place(cluster, answers, demand)  # fails before the files are read
+            own_name = next(machine.name for machine in cluster.machines if machine.is_local)
+            place(answers, demand, own_name)  # fails before the files are read
             warn_about_unfetched(cluster, answers, contents, awaited_id, display)
             chosen_at = time.monotonic()
-            recorder = Recorder(cluster, display.say)
-            recorder.record(list_jobs(answers))  # before this job displaces one
-            earlier = list_jobs(answers, recorder.history.runs()) if contents.output_files else []
+            Recorder(cluster, display.say).record(list_jobs(answers))  # before this job displaces one
+            earlier = list_jobs(answers, cluster.history.runs()) if contents.output_files else []
             record_outputs(records, contents, [spec], earlier, display.say)
             shipment = add_contents(store, contents, holds, display.progress)
             spec = with_content(cluster, spec, shipment)
@@ -115,7 +115,7 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
             try:
                 if time.monotonic() > chosen_at + MAX_SURVEY_AGE_S:
                     answers = _survey(cluster, machines, demand)
-                placement = _reserve(cluster, spec.id, answers, demand)
+                placement = _reserve(cluster, spec.id, answers, demand, own_name)
             except ConfigError:
                 records.unpin(store, spec.id)
                 raise
@@ -148,20 +148,16 @@ def _survey(cluster: Cluster, machines: list[Machine], demand: Demand) -> Answer
     return survey.until(is_enough)
 
 
-def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand) -> Placement:
+def _reserve(cluster: Cluster, job_id: str, answers: Answers, demand: Demand, own_name: str) -> Placement:
     """Choose and reserve the machines. If another launch takes one first, choose again."""
     refusals: Answers = {}
     while True:
-        placement = _place(cluster, answers, demand)
+        placement = place(answers, demand, own_name)
         refusal = cluster.reserve(placement.accepting, job_id, demand.gpus, demand.gpu_memory_bytes)
         if not refusal:
             return placement
         refusals |= refusal
         answers = _survey(cluster, list(answers), demand) | refusals
-
-
-def _place(cluster: Cluster, answers: Answers, demand: Demand) -> Placement:
-    return place(answers, demand, next(machine.name for machine in cluster.machines if machine.is_local))
 
 
 def _record(spec: JobSpec, contents: Contents, placement: Placement, records: Records) -> JobSpec:

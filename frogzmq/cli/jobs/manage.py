@@ -16,12 +16,10 @@ from frogzmq.cli.jobs.session import Destinations, JobSession, explain_missing_f
 from frogzmq.cli.jobs.sweeps import SweepSession
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
-from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.platform.signals import exit_status
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Cluster, Survey
 from frogzmq.remote.launcher.follower import Follower
-from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.listing import (
     Sweep,
@@ -44,7 +42,7 @@ def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, fo
     """Print the output of a job or a sweep, and return the command's exit code."""
     with JobDisplay("logs") as display, open_cluster(runtime) as cluster:
         me = cluster.calls.me.peer
-        runs = History(state_dir(cluster.calls.directory)).runs()
+        runs = cluster.history.runs()
         survey = Survey(cluster, cluster.machines)
         job = find_job(list_jobs(survey.of_connected(), runs), name, me)
 
@@ -311,7 +309,8 @@ def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> in
     """Stop a job on all its workers, wait until it has ended, and return the command's exit code."""
     with JobDisplay("stop") as display, ExitStack() as stack:
         session = _attach(cluster, job, display, with_logs=False)
-        follower, supervisor = stack.enter_context(closing(session.follower)), session.supervisor
+        follower = stack.enter_context(closing(session.follower))
+        supervisor = session.supervisor
         display.say(_describe_stop(job, force=force))
         supervisor.request_stop(time.monotonic(), force=force, timeout_s=timeout_s)
         follower.start()
@@ -331,7 +330,5 @@ def stop_job(cluster: Cluster, job: Job, *, force: bool, timeout_s: float) -> in
     if any(worker.absence is None for worker in remaining):
         return EXIT_ERROR
     had_ended = {machine for machine, status in job.statuses.items() if status.state.is_final}
-    has_failed = any(
-        worker.has_failed and worker.machine not in had_ended for worker in supervisor.participants
-    )
-    return EXIT_CHECK_FAILED if remaining or has_failed else 0
+    failed = {worker.machine for worker in supervisor.participants if worker.has_failed}
+    return EXIT_CHECK_FAILED if remaining or failed - had_ended else 0

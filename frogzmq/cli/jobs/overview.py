@@ -32,22 +32,21 @@ from frogzmq.wire.launch import WorkerStatus
 
 def show_jobs(
     runtime: Path | None,
-    name: str = "",
+    name: str,
     *,
     as_json: bool,
-    everything: bool = False,
-    sort: str = "",
-    descending: bool = False,
-    csv: Path | None = None,
+    everything: bool,
+    sort: str,
+    descending: bool,
+    csv: Path | None,
 ) -> None:
     with open_cluster(runtime) as cluster:
-        recorder = Recorder(cluster, note)
         survey = Survey(cluster, cluster.machines)
-        runs = recorder.history.runs()
+        runs = cluster.history.runs()
         survey.of_connected()
         answers = survey.until(_has_worker, HISTORY_WAIT_S) if runs else survey.until(_has_worker)
         jobs = list_jobs(answers, runs)
-        recorder.record(jobs)
+        Recorder(cluster, note).record(jobs)
         named = find_job(jobs, name, cluster.calls.me.peer) if name else None
     if name and named is None:
         raise ConfigError(explain_missing(name, answers))
@@ -55,7 +54,7 @@ def show_jobs(
         jobs = jobs_of(named)
     if isinstance(named, Sweep):
         ranking = rank_lines(named, sort, descending=descending)
-        written = next((launch.lines for launch in recorder.history.launches(named.id)), {})
+        written = next((launch.lines for launch in cluster.history.launches(named.id)), {})
         if csv:
             _write_csv(csv, sweep_csv(named, ranking, written))
         elif not as_json:

@@ -7,11 +7,9 @@ from functools import partial
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.session import show_log
-from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import read_log
-from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.placement import as_sentence
@@ -28,7 +26,7 @@ class LogPrinter:
     def __init__(self, cluster: Cluster, display: JobDisplay) -> None:
         self._cluster = cluster
         self._display = display
-        self._history = History(state_dir(cluster.calls.directory))
+        self._history = cluster.history
         self._offsets: dict[tuple[str, Machine], int] = {}
         self._reported: set[str] = set()
 

@@ -16,12 +16,12 @@ from frogzmq.cli.jobs.sweep_plan import SweepPlan
 from frogzmq.cli.jobs.sweeps import SweepSession
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_ERROR
-from frogzmq.config import environment, state_dir
+from frogzmq.config import environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
 from frogzmq.remote.launcher import preflight
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import CommandLine, Contents, LocalContext, check_contents
-from frogzmq.remote.launcher.history import History, RunRecord, launch_id
+from frogzmq.remote.launcher.history import RunRecord, launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Machine
@@ -79,8 +79,7 @@ def queue(command: CommandLine, options: LaunchOptions, records: Records) -> int
         check_spec(spec)
         _check_sizes(cluster, plan.specs(spec) if plan else [spec])
         demand = options.demand(contents, is_elastic)
-        history = History(state_dir(cluster.calls.directory))
-        earlier = list_jobs(answers, history.runs()) if contents.output_files else []
+        earlier = list_jobs(answers, cluster.history.runs()) if contents.output_files else []
         if contents.output_files.get(contents.output):
             _warn_about_resuming(earlier, records, contents, spec, display)
         answers = {machine: answers[machine] for machine in machines}
@@ -127,9 +126,7 @@ def _survey(cluster: Cluster, machines: list[Machine]) -> Answers:
     """Ask all machines, because the lines of an earlier sweep may be on any of them."""
     survey = Survey(cluster, dict.fromkeys([*machines, *cluster.machines]))
     survey.of_connected()
-    return survey.until(
-        lambda answers: any(isinstance(answers[machine], WorkerStatus) for machine in machines)
-    )
+    return survey.until(lambda answers: any(isinstance(answers[named], WorkerStatus) for named in machines))
 
 
 def _info(cluster: Cluster, spec: JobSpec) -> JobStatus:
@@ -163,16 +160,17 @@ def _submit(
     with watch.interrupts.catching():
         launches = [seal_instruction(cluster.keys, keys, spec) for spec in specs]
         if plan:
-            plan.stop_replaced(cluster, watch.recorder.history)
-        with watch.recorder.history.edit(launch_id(infos[0])) as launch:
+            plan.stop_replaced(cluster)
+        with watch.cluster.history.edit(launch_id(infos[0])) as launch:
             launch.runs |= {info.id: RunRecord(info=info) for info in infos}
             if plan:
                 plan.describe_in(launch)
         _send(watch, keeper, launches, infos)
-        is_stored = _await_files(watch, keeper, {spec.id for spec in specs})
+        job_ids = {spec.id for spec in specs}
+        is_stored = _await_files(watch, keeper, job_ids)
         if is_stored:
             if specs[0].retries:
-                display.say(_set_up_backup(watch, placement, launches, {spec.id for spec in specs}))
+                display.say(_set_up_backup(watch, placement, launches, job_ids))
             offline = "so it must stay online" if keeper.is_local else "so this machine can go offline"
             display.say(f"{keeper} keeps the queue and has all files, {offline}.")
         if detach and not watch.is_stopping:
@@ -196,7 +194,7 @@ def _send(watch: Watch, keeper: Machine, launches: list[SealedInstruction], info
     except FrogError as error:
         # If the keeper has received some of these after all, its report replaces this.
         failed = {"state": JobState.FAILED, "detail": f"{keeper.name} did not confirm it."}
-        with watch.recorder.history.edit(launch_id(infos[0])) as launch:
+        with watch.cluster.history.edit(launch_id(infos[0])) as launch:
             launch.runs |= {info.id: RunRecord(info=info.model_copy(update=failed)) for info in infos[sent:]}
         partly = f" It has the first {sent:,} lines. To queue the others, add --rerun failed." if sent else ""
         raise ConfigError(f"Cannot queue on {keeper.name}: {error}{partly}") from None

@@ -13,7 +13,6 @@ from frogzmq.cli.jobs.fetching import Fetch
 from frogzmq.cli.jobs.interrupts import Interrupts
 from frogzmq.cli.jobs.summary import summarize
 from frogzmq.commands import EXIT_ERROR
-from frogzmq.config import state_dir
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.follower import Absent, Follower, Report
 from frogzmq.remote.launcher.history import launch_id
@@ -21,7 +20,6 @@ from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.missing_files import explain_failure
 from frogzmq.remote.launcher.recording import Recorder
-from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import Notice, Outcome, Supervisor
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
@@ -53,9 +51,8 @@ class JobSession:
 
     @property
     def job(self) -> Job:
-        return Job(
-            {worker.machine: worker.status for worker in self.supervisor.participants if worker.status}
-        )
+        workers = self.supervisor.participants
+        return Job({worker.machine: worker.status for worker in workers if worker.status})
 
     def watch(self, *, until_independent: bool = False) -> None:
         """Follow the job until it has ended, or until it no longer needs this machine."""
@@ -74,9 +71,8 @@ class JobSession:
                 return
             if not supervisor.accepts_machines:
                 self.follower.withdraw()
-            self._display.expect(
-                worker.machine.name for worker in supervisor.participants if worker.can_print
-            )
+            printing = [worker.machine.name for worker in supervisor.participants if worker.can_print]
+            self._display.expect(printing)
             self._display.refresh()
             report = self.follower.receive(POLL_INTERVAL_S)
             self._cluster.require_peer(f"The job continues. Follow it with `frogzmq logs -f {self._name}`.")
@@ -122,14 +118,11 @@ class JobSession:
         else:
             release(self._cluster, self.follower.job_id)
         if not statuses and supervisor.outcome is not Outcome.UNKNOWN:  # no worker has accepted it
-            Records(state_dir(self._cluster.calls.directory)).settle(self.follower.job_id)
+            self._cluster.records.settle(self.follower.job_id)
         if any(status.state.is_final for status in statuses.values()):
             fetch = Fetch(self._cluster, job, self._display)
-            silent = [
-                worker.machine
-                for worker in supervisor.participants
-                if not worker.status and not worker.has_ended
-            ]
+            unended = [worker for worker in supervisor.participants if not worker.has_ended]
+            silent = [worker.machine for worker in unended if not worker.status]
             silent += [machine for machine in unseen if supervisor.is_unreachable(machine)]
             is_delivered = fetch.results(destinations.results, silent)
             is_delivered &= fetch.other_files(destinations.other_files)
@@ -153,13 +146,13 @@ def show_log(display: JobDisplay, machine: str, data: bytes, skipped_bytes: int)
 def release(cluster: Cluster, job_id: str) -> None:
     """Unpin the content of a job that has ended, if this machine has launched it."""
     with Store.of_peer(cluster.calls.directory) as store:
-        Records(state_dir(cluster.calls.directory)).unpin(store, job_id)
+        cluster.records.unpin(store, job_id)
 
 
 def explain_missing_files(cluster: Cluster, job: Job, display: JobDisplay, prefix: str = "") -> None:
     """Say why a file was not shipped, if a job that this machine has launched failed for lack of it."""
     failed = [machine for machine, status in job.statuses.items() if status.state is JobState.FAILED]
-    project = Records(state_dir(cluster.calls.directory)).project(launch_id(job.info)) if failed else None
+    project = cluster.records.project(launch_id(job.info)) if failed else None
     if project is not None:
         output = "\n".join(display.recent_output(prefix + machine.name) for machine in failed)
         for text in explain_failure(project, output):

@@ -16,10 +16,8 @@ from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.commands import EXIT_CHECK_FAILED
-from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Survey
-from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import (
     Run,
@@ -65,7 +63,7 @@ def stop(
     with open_cluster(directory) as cluster:
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
-        runs = History(state_dir(cluster.calls.directory)).runs()
+        runs = cluster.history.runs()
         find = partial(_find_on_workers, name, me, runs)
         find_reported = partial(_find_on_workers, name, me, [])  # a team comes before the history
         job = find_reported(survey.of_connected(WORKER_SURVEY_S, wait_for_links=False))

@@ -85,16 +85,15 @@ class SweepPlan:
     def prepare(self, cluster: Cluster, answers: Answers, records: Records, display: JobDisplay) -> bool:
         """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
         preflight.check_options(self._command.arguments, display.say)
-        recorder = Recorder(cluster, display.say)
-        jobs = list_jobs(answers, recorder.history.runs())
-        if self._rerun is not None and not self._select_reruns(self._rerun, jobs, recorder.history, display):
+        jobs = list_jobs(answers, cluster.history.runs())
+        if self._rerun is not None and not self._select_reruns(self._rerun, jobs, cluster.history, display):
             return False
         earlier = latest_jobs(records, jobs, self._root, self.outputs.shipped)
         conflicts = {}
         for number, line in self.lines.items():
             if (job := earlier.get(line.output)) and self._has_conflict(number, job, cluster, display):
                 conflicts[number] = job
-        recorder.record(jobs)
+        Recorder(cluster, display.say).record(jobs)
         sweeps.refuse_other_runs(conflicts)
         self._warn(display)
         return True
@@ -142,11 +141,11 @@ class SweepPlan:
         self._replaced = {job.id: job for job in earlier if needs_stop(job)}
         return bool(numbers)
 
-    def stop_replaced(self, cluster: Cluster, history: History) -> None:
+    def stop_replaced(self, cluster: Cluster) -> None:
         """Stop the jobs that ``--rerun`` replaces, so that no line waits in two queues."""
         jobs = list(self._replaced.values())
         Stopper(cluster, reason="its line was queued again").send(jobs)
-        history.withdraw(jobs)
+        cluster.history.withdraw(jobs)
 
     def _warn(self, display: JobDisplay) -> None:
         for warning in self._warnings:

@@ -10,10 +10,8 @@ from frogzmq.cli.jobs.printing import LogPrinter
 from frogzmq.cli.jobs.session import Destinations, explain_missing_files, release
 from frogzmq.cli.jobs.watching import Watch
 from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
-from frogzmq.config import state_dir
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Sweep, list_sweeps, require_same_protocol
-from frogzmq.remote.launcher.records import Records
 from frogzmq.remote.launcher.supervisor import describe
 from frogzmq.remote.launcher.sweeps import NUMBER
 from frogzmq.remote.names import join_names, quote, quote_job
@@ -114,7 +112,7 @@ class SweepSession:
 
     def _is_lost(self, number: int, job: Job, directory: Path | None) -> bool:
         """Report a finished line whose results are neither in their directory nor on a worker."""
-        launch = Records(state_dir(self._watch.cluster.calls.directory)).launch(job.job_id)
+        launch = self._watch.cluster.records.launch(job.job_id)
         directory = directory or (Path(launch.directory) if launch else None)
         is_deleted = job.state is JobState.FINISHED and bool(job.info.output) and not job.statuses
         if is_lost := is_deleted and not (directory and directory.exists()):

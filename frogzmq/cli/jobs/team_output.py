@@ -141,9 +141,8 @@ class OutputMerger:
 
     def _has_all_ranks(self, sources: list[Source]) -> bool:
         machines = {source.machine for source in sources}
-        return not sources[0].rank or all(
-            other in sources for other in self._ranks if other.machine in machines
-        )
+        ranks = {source for source in self._ranks if source.machine in machines}
+        return not sources[0].rank or ranks.issubset(sources)
 
     def _label(self, sources: list[Source]) -> str:
         machines = {source.machine for source in sources}

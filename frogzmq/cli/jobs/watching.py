@@ -65,7 +65,7 @@ class Watch:
             self._poll(0.0 if self.is_stopping else pause_per_job_s)
             if self.is_stopping:
                 self.stopper.send(list(filter(needs_stop, self.jobs)))
-                self.withdrawn += self.recorder.history.withdraw(self.jobs)
+                self.withdrawn += self.cluster.history.withdraw(self.jobs)
             yield self.jobs
             remaining = [job for job in self.jobs if not job.has_ended]
             if not all(map(_is_out_of_reach, remaining)):
@@ -95,7 +95,7 @@ class Watch:
             online = [machine for machine in self._machines.values() if machine.is_online]
             answers |= Survey(self.cluster, online, self._id).of_connected()
         self.cluster.require_peer(f"The workers continue. To follow them, run `frogzmq logs -f {self.name}`.")
-        stored = self.recorder.history.runs(self._launch_id)
+        stored = self.cluster.history.runs(self._launch_id)
         runs = self._runs | {
             run.info.id: run for run in stored if self._id in (run.info.job_id, self._launch_id)
         }
@@ -108,10 +108,8 @@ class Watch:
 
 
 def _may_return(job: Job) -> bool:
-    peers = {*job.info.keepers, *job.workers}
-    return any(
-        machine.peer in peers and why.cause is not Cause.REFUSED for machine, why in job.absent.items()
-    )
+    away = {machine.peer for machine, why in job.absent.items() if why.cause is not Cause.REFUSED}
+    return not away.isdisjoint([*job.info.keepers, *job.workers])
 
 
 def _is_out_of_reach(job: Job) -> bool:

@@ -10,10 +10,13 @@ from contextlib import contextmanager, suppress
 from typing import TypeAlias
 
 from frogzmq.client.calls import RemoteCalls
+from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.keys.keys import KeyPair
 from frogzmq.remote.channel import ReplyT, WorkerChannel, read_status
+from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.remote.launcher.records import Records
 from frogzmq.wire.launch import Done, ReserveRequest, WorkerRequest, WorkerStatus
 
 REQUEST_TIMEOUT_S = 15.0
@@ -41,6 +44,8 @@ class Cluster:
     def __init__(self, calls: RemoteCalls, keys: KeyPair, list_machines: MachineLister) -> None:
         self.calls = calls
         self.keys = keys
+        self.records = Records(state_dir(calls.directory))
+        self.history = History(state_dir(calls.directory))
         self._channel = WorkerChannel(calls, keys)
         self._unanswered: set[Machine] = set()  # the machines that did not answer their latest request
         self.list_machines = list_machines

@@ -277,9 +277,8 @@ class _Lister:
 
     def share(self, share: _Share) -> SharedPath:
         root = os.path.realpath(share.path)
-        found = self._scan(
-            Scope(root, excludes=lambda _, entry: project.is_left_out(entry), keeps_links=True)
-        )
+        scope = Scope(root, excludes=lambda _, entry: project.is_left_out(entry), keeps_links=True)
+        found = self._scan(scope)
         preflight.check_credentials(found, share.name, (), self._named, self._report)
         return self._shared(share.name, found)
 

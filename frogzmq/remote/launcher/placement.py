@@ -43,9 +43,7 @@ class QueuePlacement(NamedTuple):
 
 def is_available(answer: WorkerStatus | Absence, demand: Demand) -> bool:
     answer = _check_refusal(answer, demand)
-    return (
-        isinstance(answer, WorkerStatus) and not answer.unavailable and _blocking_job(answer, demand) is None
-    )
+    return isinstance(answer, WorkerStatus) and not answer.unavailable and not _blocking_job(answer, demand)
 
 
 def _check_refusal(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStatus | Absence:

@@ -134,13 +134,11 @@ class Delivery:
         sources = {key: self._source(machines) for key, machines in outputs.items()}
         # A machine that is absent now still takes part in the merge, or worse results could replace its own.
         present = {machine.key for machines in outputs.values() for machine in machines}
-        earlier = previous.sources if is_same_job else {}
-        earlier = {key: source for key, source in earlier.items() if source.key not in present}
-        sources |= {
-            key: source for key, source in earlier.items() if source.is_finished or key not in outputs
-        }
-        wanted = {key: [Machine(source.key, source.name)] for key, source in earlier.items()} | outputs
-        versions = self._download(wanted, sources, incoming, previous.sources if is_same_job else {})
+        received_before = previous.sources if is_same_job else {}
+        absent = {key: source for key, source in received_before.items() if source.key not in present}
+        sources |= {key: source for key, source in absent.items() if source.is_finished or key not in outputs}
+        wanted = {key: [Machine(source.key, source.name)] for key, source in absent.items()} | outputs
+        versions = self._download(wanted, sources, incoming, received_before)
         if versions:
             self._merge(versions, sources, incoming, previous)
             for key in versions.keys() & outputs.keys():

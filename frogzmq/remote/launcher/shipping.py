@@ -55,9 +55,8 @@ def add_contents(store: Store, contents: Contents, holds: ExitStack, progress: P
         shares.append(Share(name=share.name, digest=snapshot.content, attributes=snapshot.attributes))
     for model in contents.models:
         commit = partial(store.commit, name=model.scope.root, announce=False)
-        manifest, _ = add_scan(
-            store, listing(model), commit, progress=partial(progress, f"Reading {model.name}")
-        )
+        report = partial(progress, f"Reading {model.name}")
+        manifest, _ = add_scan(store, listing(model), commit, progress=report)
         models.append(Share(name=model.name, digest=hold(Snapshot(manifest.digest)).content))
     size = contents.project.size + sum(part.size for part in (*contents.shares, *contents.models))
     return Shipment(project, shares, models, size)

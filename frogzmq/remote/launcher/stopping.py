@@ -64,9 +64,8 @@ class Stopper:
             ]
             if receivers:
                 stop = StopInstruction(id=job.job_id, force=self._force, reason=self._reason)
-                stops[job.id] = seal_instruction(
-                    self._cluster.keys, [machine.key for machine in readers], stop
-                )
+                keys = [machine.key for machine in readers]
+                stops[job.id] = seal_instruction(self._cluster.keys, keys, stop)
             for machine in receivers:
                 requests[machine, absent_keepers].append(job)
         # The keepers come first, or a worker whose job has stopped would start the next one.

@@ -265,14 +265,12 @@ class Supervisor:
         self._stop_deadline = now + FINISH_GRACE_S + STOP_TIMEOUT_S
 
     def _check_end(self, now: float) -> None:
-        waiting = [
-            worker for worker in self.participants if not worker.is_complete and not worker.has_declined
-        ]
+        waiting = [worker for worker in self.participants if not (worker.is_complete or worker.has_declined)]
         if now < self._reconnected_at + ABSENCE_GRACE_S:  # a machine may have joined during the outage
-            unseen = (worker for worker in self._all.values() if not worker.takes_part)
-            waiting += [
-                worker for worker in unseen if worker.absence and worker.absence.cause is Cause.OFFLINE
-            ]
+            for worker in self._all.values():
+                is_offline = worker.absence is not None and worker.absence.cause is Cause.OFFLINE
+                if is_offline and not worker.takes_part:
+                    waiting.append(worker)
         names = ", ".join(worker.machine.name for worker in waiting)
         present = [worker for worker in waiting if worker.absence is None]
         if not waiting:

@@ -74,15 +74,15 @@ class CheckoutCache:
         with self._key_locks.hold(_key(digest), on_wait):
             yield
 
-    def get(self, digest: str, name: str, downloader: Downloader, *, read_only: bool = True) -> Path:
-        """Return an intact checkout that jobs can share, fetching it if necessary. Call it in ``reserve``."""
+    def get(self, digest: str, name: str, downloader: Downloader) -> Path:
+        """Return a read-only checkout for jobs to share, fetching it if necessary. Call it in ``reserve``."""
 
         def write(dest: Path, make_space: Callable[[int], None]) -> None:
-            checkout = partial(downloader.checkout, digest, name, dest, writable=not read_only)
-            downloader.use([digest], name, partial(checkout, make_space=make_space))
+            checkout = partial(downloader.checkout, digest, name, dest, writable=False, make_space=make_space)
+            downloader.use([digest], name, checkout)
 
         with self.lock(digest, lambda: downloader.wait_for_other_job(name)):
-            return self.find_or_create(digest, write, read_only=read_only)
+            return self.find_or_create(digest, write, read_only=True)
 
     def find_or_create(
         self, digest: str, write: Callable[..., None], *, read_only: bool, entries: Sequence[FileEntry] = ()

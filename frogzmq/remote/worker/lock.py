@@ -33,11 +33,11 @@ def exclusive(state: Path) -> Iterator[None]:
         raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
     try:
         if not files.lock_for_process(fd, 0):
+            if not _names_this_protocol(fd):
+                raise ConfigError(OTHER_PROTOCOL_TEXT)
             raise ConfigError(
                 "A worker is already running on this machine. To change its settings, use `frogzmq worker "
                 "allow`, `deny`, `hours`, `drain`, `pause` and `resume`."
-                if _names_this_protocol(fd)
-                else OTHER_PROTOCOL_TEXT
             )
         with suppress(OSError):  # a worker must start on a full disk
             files.write_at(fd, bytes([PROTOCOL]), 0)

@@ -104,9 +104,9 @@ class Poller:
             return AssignmentStatus.FAILED
         # After a reboot, wait until this worker can claim the next attempt, because it has the output.
         is_starting = self._worker.context.resources.devices() is None
-        return (
-            AssignmentStatus.TAKEN if is_starting or self._worker.is_exiting else AssignmentStatus.INTERRUPTED
-        )
+        if is_starting or self._worker.is_exiting:
+            return AssignmentStatus.TAKEN
+        return AssignmentStatus.INTERRUPTED
 
     def _capacity(self) -> Capacity:
         worker, occupancy = self._worker, self._worker.occupancy

@@ -37,15 +37,7 @@ from frogzmq.remote.worker.validation import check_spec
 from frogzmq.runtime.upgrade import upgrade_command
 from frogzmq.types import PeerId
 from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import (
-    JobSpec,
-    JobState,
-    JobStatus,
-    KnownJob,
-    Results,
-    SealedInstruction,
-    StopInstruction,
-)
+from frogzmq.wire.launch import JobSpec, JobState, JobStatus, Results, SealedInstruction, StopInstruction
 from frogzmq.wire.messages.base import WireModel
 
 ModelT = TypeVar("ModelT", bound=WireModel)
@@ -392,7 +384,8 @@ class Worker:
 
     def _export(self, request: launch.FilesRequest) -> launch.FilesReply:
         job = self._find(request.id)
-        if not (job.record.other_files if request.other_files else job.results is not Results.NONE):
+        has_files = bool(job.record.other_files) if request.other_files else job.results is not Results.NONE
+        if not has_files:
             raise ConfigError(f"The worker on {self.name} has no such files of job {job.name}.")
         return job.export(request.wait_s, other_files=request.other_files)
 
@@ -478,19 +471,17 @@ class Worker:
     def stop(self, stop: StopInstruction, sealed: SealedInstruction) -> None:
         """Execute an instruction from an allowed machine. Hold the lock to call this."""
         if stop.id in self._jobs:
-            self._stop_job(self._jobs[stop.id], stop, sealed)
-            return
-        for job in self.active:  # attempts have their own ids
-            if job.record.spec.job_id == stop.id:
-                self._stop_job(job, stop, sealed)
-        self._past.add(stop.id)
-
-    def _stop_job(self, job: Job, stop: StopInstruction, sealed: SealedInstruction) -> None:
-        if job.record.stop is None or (stop.force and job.record.stop != sealed and not job.has_ended):
-            job.record.stop = sealed
-            job.save()
-        grace_s = 0.0 if stop.force else lifecycle.STOP_GRACE_S
-        job.post(lifecycle.Stop(self._stop_reason(stop, sealed), grace_s, self._name_of(sealed.sender)))
+            jobs = [self._jobs[stop.id]]
+        else:  # attempts have their own ids
+            jobs = [job for job in self.active if job.record.spec.job_id == stop.id]
+        for job in jobs:
+            if job.record.stop is None or (stop.force and job.record.stop != sealed and not job.has_ended):
+                job.record.stop = sealed
+                job.save()
+            grace_s = 0.0 if stop.force else lifecycle.STOP_GRACE_S
+            job.post(lifecycle.Stop(self._stop_reason(stop, sealed), grace_s, self._name_of(sealed.sender)))
+        if stop.id not in self._jobs:
+            self._past.add(stop.id)
 
     def _read_log(self, sender: str, request: launch.LogRequest) -> launch.LogReply:
         job = self._find(request.id)
@@ -509,7 +500,7 @@ class Worker:
         return launch.LogReply(offset=offset, data=data, size=job.log.size, status=status)
 
     def answer_poll(self, peer: PeerId, request: launch.PollRequest) -> launch.PollReply:
-        """Describe the jobs that list ``peer``. Their instructions are encrypted for their recipients."""
+        """Answer a worker's poll with the jobs that list it. Only their recipients can read instructions."""
         known = [job_id for job_id in request.known if job_id in self._jobs]
         others = (job_id for job_id in reversed(self._jobs) if job_id not in known)
         jobs = (self._jobs[job_id] for job_id in chain(known, others))
@@ -520,15 +511,17 @@ class Worker:
             is_joinable = can_be_joined(record.spec) and job.lifecycle.outcome is None and job_id not in known
             stop = record.stop if is_joinable or job_id in known else None
             sealed = record.order if is_joinable else None
-            rows.append(KnownJob(id=job_id, state=job.lifecycle.state, launch=sealed, stop=stop))
+            rows.append(launch.KnownJob(id=job_id, state=job.lifecycle.state, launch=sealed, stop=stop))
         past = [job_id for job_id in request.known if job_id in self._past and job_id not in self._jobs]
         if past and self._past.save():  # otherwise the job could still start after a crash
-            rows[len(known) : len(known)] = [KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past]
+            rows[len(known) : len(known)] = [
+                launch.KnownJob(id=job_id, state=JobState.STOPPED) for job_id in past
+            ]
         is_stored = self._store_updates(peer, request)
         offers, assignments = self._queue.answer(peer, request)
         fitted = _fit(chain(islice(assignments, MAX_ASSIGNMENTS), offers[:1], rows, offers[1:]))
         return launch.PollReply(
-            jobs=[row for row in fitted if isinstance(row, KnownJob)],
+            jobs=[row for row in fitted if isinstance(row, launch.KnownJob)],
             offers=[row for row in fitted if isinstance(row, launch.QueueOffer)],
             assignments=[row for row in fitted if isinstance(row, launch.Assignment)],
             is_stored=is_stored,

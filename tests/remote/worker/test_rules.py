@@ -138,7 +138,7 @@ def test_the_cache_evicts_the_least_recently_used_checkout_that_is_not_in_use(tm
 
         def use(name):
             with cache.reserve([digests[name]]):
-                path = cache.get(digests[name], name, downloader, read_only=True)
+                path = cache.get(digests[name], name, downloader)
             time.sleep(0.02)  # timestamps are coarse
             return path
 

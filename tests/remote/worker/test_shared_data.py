@@ -286,7 +286,7 @@ def test_a_cache_on_another_file_system_is_copied_from(host, monkeypatch, path):
 
 def test_a_read_only_checkout_of_the_previous_release_is_reused_with_the_right_modes(host):
     share = host.share()
-    content = host.cache.get(share.digest, "data", host.downloader, read_only=True)
+    content = host.cache.get(share.digest, "data", host.downloader)
     assert not (content / "a.txt").stat().st_mode & stat.S_IWUSR
     assert describe(host.job(share).take().data) == describe(host.source)
     assert content.is_symlink()
@@ -295,7 +295,7 @@ def test_a_read_only_checkout_of_the_previous_release_is_reused_with_the_right_m
 @pytest.mark.parametrize("has_run", [False, True])
 def test_a_job_of_the_previous_release_continues(host, has_run):
     share = host.share().model_copy(update={"attributes": ""})
-    content = host.cache.get(share.digest, "data", host.downloader, read_only=True)
+    content = host.cache.get(share.digest, "data", host.downloader)
     job = host.job(share)
     job.data.symlink_to(content)
     assert read_tree(job.take(has_run).data) == DATA

@@ -109,14 +109,10 @@ class Entry(BaseModel):
     @cached_property
     def needs(self) -> Needs:
         spec, records = self.spec, self.progress.assignments
-        failed_on = tuple(
-            worker
-            for record in records
-            for worker, status in record.receipts.items()
-            if status is AssignmentStatus.FAILED
-            and not _is_interrupted(record)
-            and not _active_workers(record)
-        )
+        failed_on = []
+        for record in records:
+            if not _is_interrupted(record) and not _active_workers(record):
+                failed_on += _workers_with(record, AssignmentStatus.FAILED)
         interrupted_on = records[-1].workers if records and _is_interrupted(records[-1]) else []
         return Needs(
             peer_id_of(self.order.sender),
@@ -126,7 +122,7 @@ class Entry(BaseModel):
             spec.gpus,
             spec.gpu_memory_bytes,
             tuple(spec.digests),
-            failed_on,
+            tuple(failed_on),
             frozenset(interrupted_on),
         )
 
@@ -173,9 +169,7 @@ class Entry(BaseModel):
 
     # ------------------------------------------------------------------------------------- attempts
     def state_of(self, record: AssignmentRecord, losses: Losses) -> AttemptState:
-        finished = {
-            worker for worker, status in record.receipts.items() if status is AssignmentStatus.FINISHED
-        }
+        finished = set(_workers_with(record, AssignmentStatus.FINISHED))
         required = 1 if self.spec.elastic else len(record.workers)
         if len(finished - losses.offline) >= required:
             return AttemptState.FINISHED
@@ -252,10 +246,12 @@ def _key(record: AssignmentRecord) -> tuple[int, str]:
     return _number(record), record.attempt.keeper if record.attempt else ""
 
 
+def _workers_with(record: AssignmentRecord, *statuses: AssignmentStatus | None) -> list[PeerId]:
+    return [worker for worker in record.workers if record.receipts.get(worker) in statuses]
+
+
 def _active_workers(record: AssignmentRecord) -> list[PeerId]:
-    return [
-        worker for worker in record.workers if record.receipts.get(worker) in (None, AssignmentStatus.TAKEN)
-    ]
+    return _workers_with(record, None, AssignmentStatus.TAKEN)
 
 
 def _is_interrupted(record: AssignmentRecord) -> bool:

@@ -48,6 +48,5 @@ class ForwardedStops:
             self._save()
 
     def _save(self) -> None:
-        write_atomic(
-            self._path, _StopsFile(stops=self._stops).model_dump_json(), "stop instructions", private=True
-        )
+        text = _StopsFile(stops=self._stops).model_dump_json()
+        write_atomic(self._path, text, "stop instructions", private=True)

@@ -82,11 +82,8 @@ class Keeper:
             return []
         entry = self.entries[job_id]
         self._claims[peer] = job_id, now
-        claimants = [
-            worker
-            for worker, (claimed, at) in self._claims.items()
-            if claimed == job_id and now - at < CLAIM_S
-        ]
+        current = {worker: claimed for worker, (claimed, at) in self._claims.items() if now - at < CLAIM_S}
+        claimants = [worker for worker, claimed in current.items() if claimed == job_id]
         if len(claimants) < entry.spec.min_nodes:
             return []
         self.fair_share.record_turn(entry.needs.launcher)
