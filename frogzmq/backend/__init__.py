@@ -7,13 +7,25 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from functools import cache, partial
 from types import FrameType
-from typing import Any
+from typing import Any, TypeAlias
 
 NAME = "frogzmq"
 # Backend names that create a frogzmq group in this process. `backend.gloo_alias` adds "gloo".
 backend_names = {NAME}
+
+Duration: TypeAlias = timedelta | float  # a timeout, as torch's C++ bindings accept it
+
+
+def to_seconds(timeout: Duration) -> float:
+    """Convert a timeout argument to seconds."""
+    if isinstance(timeout, timedelta):
+        return timeout.total_seconds()
+    if isinstance(timeout, int | float) and not isinstance(timeout, bool):
+        return float(timeout)
+    raise TypeError(f"timeout must be a datetime.timedelta or a number of seconds, not {timeout!r}")
 
 
 def caller_local(function: str, name: str) -> Any:

@@ -61,7 +61,7 @@ def may_overlap(output: Tensor, start: int, end: int) -> bool:
 
 
 def read_unaliased(tensor: Tensor, outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
-    """Like ``read_bytes``, but copy the tensor if one of ``outputs`` may overlap it.
+    """Return the tensor's bytes, as a copy if one of ``outputs`` may overlap the tensor.
 
     The copy is needed because an op may start writing its result before it has read all of its input.
 
@@ -82,9 +82,8 @@ def concat_bytes(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
     and do not overlap ``output``. Otherwise they are copied into a new array, unless there is only one.
     """
     start = tensors[0].data_ptr()  # Use the first tensor, because an empty last tensor would have address 0.
-    if _are_adjacent(tensors) and not may_overlap(
-        output, start, start + sum(tensor.nbytes for tensor in tensors)
-    ):
+    end = start + sum(tensor.nbytes for tensor in tensors)
+    if _are_adjacent(tensors) and not may_overlap(output, start, end):
         return read_bytes(tensors[0].detach().as_strided((sum(tensor.numel() for tensor in tensors),), (1,)))
     pieces = [read_bytes(tensor) for tensor in tensors]
     return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
@@ -144,9 +143,11 @@ def check_output(tensor: Tensor) -> None:
 
     Writing a result to such a tensor has no defined outcome.
     """
+    if not tensor.numel():
+        return
     max_offset = 0
     axes = sorted((s, n) for n, s in zip(tensor.shape, tensor.stride(), strict=True) if n > 1)
-    for stride, count in axes if tensor.numel() else ():
+    for stride, count in axes:
         # The axes are sorted by stride. Each stride must exceed the largest offset that earlier axes reach.
         if stride <= max_offset:
             raise BadTensor(

@@ -1,4 +1,4 @@
-"""Creates a process group when torch requests one. All groups of a process share one ``Client``."""
+"""Creates a process group when torch requests one."""
 
 from __future__ import annotations
 
@@ -11,26 +11,20 @@ import torch.distributed as dist
 from frogzmq.backend import NAME, backend_names, caller_local
 from frogzmq.backend.errors import as_torch_errors
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.backend.reconfigure import GroupParticipant, unformed_group
-from frogzmq.backend.rendezvous.init_method import departed_job_ranks, on_world_destroyed, on_world_failed
+from frogzmq.backend.reconfigure import GroupParticipant, acquire_client, unformed_group
+from frogzmq.backend.rendezvous.init_method import departed_job_ranks, leave_job
 from frogzmq.backend.rendezvous.new_group import FormedGroup, Liveness, rendezvous_group
 from frogzmq.backend.torch_version import patch_barrier_and_timeout
-from frogzmq.backend.work import completer
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import summarize_error
 from frogzmq.client.options import options_from
 from frogzmq.config import environment, warn_unknown_variables
-from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
-from frogzmq.platform import forks
-from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import JoinGroup
 
 # While a new group forms, a rank asks its peer this often which ranks have left the default group.
 PEER_QUERY_INTERVAL_S = 5.0
-
-_process_lock = forks.lock()
 
 
 @as_torch_errors()
@@ -51,7 +45,7 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
     deadline = time.monotonic() + timeout_s
     name = canonical_group_name(options.group_id or "default")
     display_name = name if backend_name == NAME else f"{name} as {backend_name}"
-    shared = _acquire()
+    shared = acquire_client()
     try:
         job = environment().get("TORCHELASTIC_RUN_ID", "")
         rank = options.group_rank
@@ -95,13 +89,11 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
     except BaseException as error:
         shared.release()
         if not dist.is_initialized():
-            on_world_failed(summarize_error(error))
+            leave_job(summarize_error(error), has_failed=True)
         raise
     handle.timeout_s = timeout_s
-    # If torch is not initialized yet, this is the default group. Releasing the default group must also close
-    # the client of its `FrogStore`, if it was created with one.
-    on_release = (lambda: None) if dist.is_initialized() else on_world_destroyed
-    membership = GroupParticipant(request(formed), shared, _acquire, on_release)
+    # If torch is not initialized yet, this is the default group.
+    membership = GroupParticipant(request(formed), shared, is_default=not dist.is_initialized())
     return FrogProcessGroup(handle, options.store, options.group_id or name, membership)
 
 
@@ -167,30 +159,6 @@ class PeerLiveness(Liveness):
             return False
 
 
-def _prefer_master_route(identity: Identity) -> Identity:
-    """Reorder the endpoints so that the address that routes to ``MASTER_ADDR`` comes first.
-
-    Other machines are most likely to reach this machine at that address. ``pub_endpoints``, the addresses of
-    the peer's publish socket, is a parallel list and is reordered to match.
-    """
-    master = environment().get("MASTER_ADDR", "")
-    if not master or len(identity.endpoints) < 2:
-        return identity
-    from frogzmq.addresses import candidate_addresses
-
-    preferred_hosts = candidate_addresses(master)
-    pub_by_endpoint = dict(zip(identity.endpoints, identity.pub_endpoints, strict=False))
-
-    def preference(endpoint: str) -> int:
-        host = host_of(endpoint)
-        return preferred_hosts.index(host) if host in preferred_hosts else len(preferred_hosts)
-
-    endpoints = sorted(identity.endpoints, key=preference)
-    extra_pub_endpoints = identity.pub_endpoints[len(identity.endpoints) :]
-    pub_endpoints = [*(pub_by_endpoint[e] for e in endpoints if e in pub_by_endpoint), *extra_pub_endpoints]
-    return identity.model_copy(update={"endpoints": endpoints, "pub_endpoints": pub_endpoints})
-
-
 def _reject_mixed_backends() -> None:
     """Reject a backend string such as ``cpu:frogzmq,cuda:nccl``, for which torch would silently drop NCCL."""
     config = caller_local("_new_process_group_helper", "backend_config")
@@ -202,46 +170,3 @@ def _reject_mixed_backends() -> None:
             f"with another backend. Use {NAME!r} for all devices, and call new_group(backend=...) to create "
             "a separate group with the other backend."
         )
-
-
-class SharedClient:
-    """A reference-counted ``Client``. Each group holds one reference; ``_process_lock`` guards the count."""
-
-    def __init__(self) -> None:
-        self.client = Client()
-        self.ref_count = 0
-
-    def release(self) -> None:
-        """Drop one reference.
-
-        Dropping the last one closes the client, which allows the peer to exit, and stops all frogzmq threads.
-        """
-        global _shared
-        with _process_lock:
-            self.ref_count -= 1
-            if self.ref_count > 0:
-                return
-            if _shared is self:
-                _shared = None
-        self.client.close(True, "destroyed")
-        completer.stop()
-
-    def identity(self) -> Identity:
-        """Return the identity of the local peer, as advertised to other ranks."""
-        return _prefer_master_route(self.client.welcome.who)
-
-
-_shared: SharedClient | None = None
-
-
-def _acquire() -> SharedClient:
-    """Take a reference to this process's client.
-
-    A new client is created on first use, after a fork, and after the connection to the peer was lost.
-    """
-    global _shared
-    with _process_lock:
-        if _shared is None or _shared.client.forked or _shared.client.connection.lost is not None:
-            _shared = SharedClient()
-        _shared.ref_count += 1
-        return _shared

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from types import CodeType, FrameType, FunctionType
 from typing import Any, ParamSpec, TypeVar, cast
@@ -25,7 +25,6 @@ from torch.autograd.function import BackwardCFunction
 from torch.distributed import DistBackendError, Work
 
 from frogzmq import errors
-from frogzmq.errors import FrogError as PlainError
 
 __all__ = [
     "BadTensor",
@@ -138,20 +137,14 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _make_frame_skipper() -> Callable[[CodeType], object]:
-    """Return a function that makes Dynamo skip a code object and everything that it calls."""
-    try:
-        skip_recursively = eval_frame._FrameExecStrategy(
-            eval_frame._FrameAction.SKIP, eval_frame._FrameAction.SKIP
-        )
-        mark = eval_frame.set_code_exec_strategy
-        return lambda code: mark(code, skip_recursively)
+def _skip_frames(code: CodeType) -> None:
+    """Make Dynamo skip a code object and everything that it calls."""
     # A later torch may move this private API. Scripts that do not use `torch.compile` must keep working.
-    except AttributeError:
-        return lambda code: None
+    with suppress(AttributeError):
+        skip = eval_frame._FrameAction.SKIP
+        eval_frame.set_code_exec_strategy(code, eval_frame._FrameExecStrategy(skip, skip))
 
 
-_skip_frames = _make_frame_skipper()
 _untraced_classes: set[type] = set()
 
 
@@ -208,7 +201,7 @@ def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
                 # Text that starts with a reduce op, "(SUM): ...", becomes "all_reduce(SUM): ...".
                 text = str(error)
                 raise type(error)(name + (text if text.startswith("(") else f": {text}")) from None
-            except PlainError as error:
+            except errors.FrogError as error:
                 raise to_torch_error(error) from None
             if type(work) not in _untraced_classes:
                 untraced(type(work))  # torch is about to call its methods.
@@ -286,8 +279,6 @@ def _input_tensors(args: Iterable[Any]) -> list[torch.Tensor]:
 def _flatten_tensors(value: object) -> list[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         return [value]
-    return (
-        [tensor for item in value for tensor in _flatten_tensors(item)]
-        if isinstance(value, list | tuple)
-        else []
-    )
+    if isinstance(value, list | tuple):
+        return [tensor for item in value for tensor in _flatten_tensors(item)]
+    return []

@@ -18,10 +18,10 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d as c10d
 
-from frogzmq.backend import backend_names, caller_local
-from frogzmq.backend.timeouts import Duration, to_seconds
+from frogzmq.backend import Duration, backend_names, caller_local, to_seconds
 
 GLOO = "gloo"
+_REPLACED_NAMES = ("ProcessGroupGloo", "_GLOO_AVAILABLE")
 _originals: dict[str, Any] = {}  # The torch objects that were replaced. Empty unless the alias is installed.
 
 
@@ -30,8 +30,7 @@ def install_alias() -> None:
     if _originals:
         return
     backend_names.add(GLOO)
-    _originals["class"] = c10d.__dict__.get("ProcessGroupGloo")
-    _originals["available"] = c10d.__dict__.get("_GLOO_AVAILABLE")
+    _originals.update({name: vars(c10d).get(name) for name in _REPLACED_NAMES})
     # torch 2.14 registers Gloo's creator lazily. Force that now, so that every rank has one to replace.
     getattr(dist.Backend, "_ensure_backend_registered", lambda name: None)(GLOO)
     plugins = dist.Backend._plugins
@@ -45,14 +44,11 @@ def uninstall_alias() -> None:
     """Restore torch's own Gloo backend. Existing groups are not affected."""
     if not _originals:
         return
-    for name, value in (
-        ("ProcessGroupGloo", _originals["class"]),
-        ("_GLOO_AVAILABLE", _originals["available"]),
-    ):
-        if value is None:
+    for name in _REPLACED_NAMES:
+        if _originals[name] is None:
             delattr(c10d, name)
         else:
-            c10d.__dict__[name] = value
+            setattr(c10d, name, _originals[name])
     if _originals["plugin"] is not None:
         dist.Backend._plugins["GLOO"] = _originals["plugin"]
     _originals.clear()
@@ -75,33 +71,24 @@ class _GlooAliasMeta(type):
     def __instancecheck__(cls, instance: object) -> bool:
         from frogzmq.backend.process_group import FrogProcessGroup
 
-        real = _originals.get("class")
+        real = _originals.get("ProcessGroupGloo")
         return isinstance(instance, FrogProcessGroup) or (real is not None and isinstance(instance, real))
 
     def __call__(
         cls, store: Store, rank: int, size: int, timeout: Duration = c10d.default_pg_timeout, **_: object
     ) -> Any:
+        # The global ranks are needed because groups with different members may have the same name.
+        global_ranks = caller_local("_new_process_group_helper", "global_ranks_in_group")
         options = SimpleNamespace(
             store=store,
             group_rank=rank,
             group_size=size,
             timeout=timedelta(seconds=to_seconds(timeout)),
-            group_id=_group_name_of(store),
-            # The global ranks are needed because groups with different members may have the same name.
-            global_ranks_in_group=list(
-                caller_local("_new_process_group_helper", "global_ranks_in_group") or ()
-            ),
+            group_id="default",  # torch does not pass the name, and the store does not reveal its prefix.
+            global_ranks_in_group=list(global_ranks or ()),
         )
         return _create(options, None)
 
 
 class _GlooAlias(metaclass=_GlooAliasMeta):
     """Replaces ``ProcessGroupGloo``. Calling it creates a frogzmq group."""
-
-
-def _group_name_of(store: Store) -> str:
-    """Extract the group's name from the store's prefix. torch puts the name last, after the device."""
-    prefix = getattr(store, "prefix", "")
-    if callable(prefix):
-        prefix = prefix()
-    return str(prefix).strip("/").rpartition("/")[2] or "default"

@@ -27,7 +27,7 @@ from torch._C._distributed_c10d import (
     _register_work,
 )
 
-from frogzmq.backend import NAME
+from frogzmq.backend import NAME, Duration, to_seconds
 from frogzmq.backend.buffers import concat_bytes, dtype_name, output_buffers, premultiplied, read_unaliased
 from frogzmq.backend.errors import (
     BadTensor,
@@ -40,7 +40,6 @@ from frogzmq.backend.errors import (
     untraced,
 )
 from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, update_rank_maps
-from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.backend.work import CompositeWork, FrogWork, GroupWork, count_step
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import summarize_error
@@ -50,6 +49,7 @@ from frogzmq.errors import FrogError as PlainError
 from frogzmq.tensors.accelerator import available_accelerator
 from frogzmq.tensors.conversion import Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
 from frogzmq.tensors.staging import overwrite, wait_for_queued_work
+from frogzmq.text import inflect
 from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp, unsupported_reason
 
 Tensor: TypeAlias = torch.Tensor
@@ -185,9 +185,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Timeout = None) -> FrogWork:
         tensor = _single_tensor(tensors)
         root = self._root_of(opts)
-        descriptor, contribution = self._prepare_reduction(
-            OpKind.REDUCE, tensor, opts if op is None else op, root
-        )
+        reduce_opts = opts if op is None else op
+        descriptor, contribution = self._prepare_reduction(OpKind.REDUCE, tensor, reduce_opts, root)
         outputs = [tensor] if root == self._group.rank else []
         return self._post_tensor(descriptor, contribution, outputs, opts, timeout)
 
@@ -196,10 +195,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         tensor = _single_tensor(tensors)
         root = self._root_of(opts)
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
-        is_root = root == self._group.rank
-        # The root only sends, so it gets no output buffers. The other ranks only receive, into `tensor`.
-        src, buffers = (read_bytes(tensor), ((), None)) if is_root else (None, None)
-        return self._post(descriptor, src, [tensor], opts, timeout, buffers)
+        if root == self._group.rank:  # The root only sends, so it gets no output buffers.
+            return self._post(descriptor, read_bytes(tensor), [tensor], opts, timeout, ((), None))
+        return self._post(descriptor, None, [tensor], opts, timeout)
 
     # ------------------------------------------------------------------------- gathering
     @collective("all_gather")
@@ -503,7 +501,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
                     reason = "" if isinstance(error, DeadlineExceeded) else f": {error}"
                     break
         if missing:
-            names = f"Rank{'s' * (len(missing) > 1)} {', '.join(missing)}"
+            names = f"{inflect(len(missing), 'Rank')} {', '.join(missing)}"
             timeout_text = f"{round(seconds * 1000)} ms"
             raise GroupBroken(f"[Rank 0]: {names} failed to pass monitoredBarrier in {timeout_text}{reason}")
 
@@ -587,12 +585,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             own_slot_address = 0
             # A gather writes this rank's own bytes to its slot in the output. If the input already is that
             # slot, as it is with FSDP, it does not need to be copied.
-            if outs:
-                rank = self._group.rank
-                single_output = len(outs) == 1
-                own_slot_address = (
-                    outs[0].data_ptr() + rank * tensor.nbytes if single_output else outs[rank].data_ptr()
-                )
+            if len(outs) == 1:
+                own_slot_address = outs[0].data_ptr() + self._group.rank * tensor.nbytes
+            elif outs:
+                own_slot_address = outs[self._group.rank].data_ptr()
             src = read_unaliased(tensor, outs, own_slot_address)
         return self._post(descriptor, src, outs or [tensor], opts, timeout, buffers)
 
@@ -955,10 +951,6 @@ def all_reduce_sparse(
     """
     if reduce != ReduceOp.SUM:
         raise UnsupportedType(f"Sparse tensors support only SUM, but got {reduce.name}.")
-    if tensor.layout is not torch.sparse_coo:
-        raise UnsupportedType(
-            f"Tensors with layout {tensor.layout} are not supported. Call .to_sparse_coo() or .to_dense()."
-        )
     coalesced = tensor.detach().coalesce()
     indices = coalesced.indices().cpu().t().contiguous()
     values = coalesced.values().cpu().contiguous()

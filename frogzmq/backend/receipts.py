@@ -12,6 +12,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import Mapping
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ from frogzmq.core.collectives.receipts import Difference, first_difference
 from frogzmq.digests import root_of, tensor_root
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.tensors.conversion import read_bytes
+from frogzmq.text import inflect
 from frogzmq.types import Descriptor, Digest, OpKind, ReduceOp
 
 RECEIPT_TIMEOUT_S = 5.0
@@ -195,7 +197,7 @@ def compare_fingerprints(what: Any, group: Any = None, *, check: bool = True) ->
         if outliers is None:
             return None
         ranks, name = outliers
-        ranks_text = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
+        ranks_text = f"{inflect(len(ranks), 'rank')} {', '.join(map(str, ranks))}"
         tie_note = " No majority shows which ranks are correct." if len(ranks) == handle.size else ""
         text = (
             f"The tensors on {ranks_text} of group {handle.name!r} differ from those on the other ranks. "
@@ -231,10 +233,8 @@ def _fetch_receipts(group: GroupHandle) -> list[dict[str, Any]]:
     deadline = time.monotonic() + RECEIPT_TIMEOUT_S
     while True:
         rows = group.client.receipts(group.gid)
-        hashed_seqs = {row["seq"] for row in rows if row["state"] != "open"}
-        is_complete = last_seq in hashed_seqs and all(
-            row["seq"] in hashed_seqs for row in rows if row["seq"] <= last_seq
-        )
+        states = {row["seq"]: row["state"] for row in rows if row["seq"] <= last_seq}
+        is_complete = last_seq in states and "open" not in states.values()
         if is_complete or not last_seq or time.monotonic() > deadline:
             return [{**row, "mine": row["got"].get(str(group.rank))} for row in rows]
         time.sleep(_POLL_INTERVAL_S)
@@ -269,17 +269,12 @@ def _find_outliers(group: GroupHandle, digests: Mapping[str, Digest]) -> tuple[t
     tables = [json.loads(text) for text in _all_gather_bytes(group, table)]
     # In a tie, the digest held by the lowest rank comes first.
     (majority_root, majority_count), (_, runner_up_count) = Counter(roots).most_common(2)
-    outliers = tuple(
-        rank for rank, root in enumerate(roots) if majority_count == runner_up_count or root != majority_root
-    )
-    majority_table = tables[roots.index(majority_root)]
-    minority_tables = [
-        rank_table for rank_table, root in zip(tables, roots, strict=True) if root != majority_root
-    ]
-    names = dict.fromkeys(name for rank_table in (majority_table, *minority_tables) for name in rank_table)
-    return outliers, next(
-        n for n in names if any(rank_table.get(n) != majority_table.get(n) for rank_table in minority_tables)
-    )
+    minority = [rank for rank, root in enumerate(roots) if root != majority_root]
+    outliers = range(group.size) if majority_count == runner_up_count else minority
+    expected = tables[roots.index(majority_root)]
+    names = chain(expected, *(tables[rank] for rank in minority))
+    differing = (name for name in names for rank in minority if tables[rank].get(name) != expected.get(name))
+    return tuple(outliers), next(differing)
 
 
 def _tensor_digests(source: Any) -> dict[str, Digest]:

@@ -1,8 +1,8 @@
-"""Implements torch's ``reconfigure``, which changes the members of a process group in place.
+"""A process's membership in its groups, which share one ``Client``, and torch's ``reconfigure``.
 
-Each process calls ``get_reconfigure_handle()``, and the user passes all handles and a fresh integer ``uuid``
-to ``reconfigure()`` on every member. A handle carries everything that ranks would otherwise exchange through
-a store, and the ID of the new group is derived from the uuid and the handles.
+To change a group's members in place, each process calls ``get_reconfigure_handle()``, and the user passes all
+handles and a fresh integer ``uuid`` to ``reconfigure()`` on every member. A handle carries everything that
+ranks would otherwise exchange through a store. The new group's ID is derived from the uuid and the handles.
 
 No store is needed, which matters because the store may have been lost with a failed member. Each process
 leaves its current group and joins the new one, and the peers form that group as they do any other.
@@ -18,16 +18,20 @@ import secrets
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence, Set
-from typing import Protocol
+from collections.abc import Iterable, Sequence, Set
 
 import torch.distributed as dist
 from blake3 import blake3
 from pydantic import BaseModel
 
+from frogzmq.backend.rendezvous.init_method import leave_job
+from frogzmq.backend.work import completer
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
+from frogzmq.config import environment
+from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import ConfigError, FrogError, GroupBroken, Mismatch, VersionMismatch
+from frogzmq.platform import forks
 from frogzmq.wire.limits import GROUP_RANKS
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
@@ -36,14 +40,68 @@ from frogzmq.wire.messages.groups import JoinGroup, Member
 logger = logging.getLogger(__name__)
 
 
-class ClientRef(Protocol):
-    """One group's reference to the process's shared client. Implemented by ``create.SharedClient``."""
+class SharedClient:
+    """A reference-counted ``Client``. Each group holds one reference; ``_process_lock`` guards the count."""
 
-    client: Client
+    def __init__(self) -> None:
+        self.client = Client()
+        self.ref_count = 0
 
-    def identity(self) -> Identity: ...
+    def release(self) -> None:
+        """Drop one reference.
 
-    def release(self) -> None: ...
+        Dropping the last one closes the client, which allows the peer to exit, and stops all frogzmq threads.
+        """
+        global _shared
+        with _process_lock:
+            self.ref_count -= 1
+            if self.ref_count > 0:
+                return
+            if _shared is self:
+                _shared = None
+        self.client.close(True, "destroyed")
+        completer.stop()
+
+    def identity(self) -> Identity:
+        """Return the local peer's identity, with the address that routes to ``MASTER_ADDR`` first.
+
+        Other machines are most likely to reach this machine at that address. ``pub_endpoints``, the addresses
+        of the peer's publish socket, is a parallel list and is reordered to match.
+        """
+        identity = self.client.welcome.who
+        master = environment().get("MASTER_ADDR", "")
+        if not master or len(identity.endpoints) < 2:
+            return identity
+        from frogzmq.addresses import candidate_addresses
+
+        preferred_hosts = candidate_addresses(master)
+        pub_by_endpoint = dict(zip(identity.endpoints, identity.pub_endpoints, strict=False))
+
+        def preference(endpoint: str) -> int:
+            host = host_of(endpoint)
+            return preferred_hosts.index(host) if host in preferred_hosts else len(preferred_hosts)
+
+        endpoints = sorted(identity.endpoints, key=preference)
+        pub_endpoints = [pub_by_endpoint[endpoint] for endpoint in endpoints if endpoint in pub_by_endpoint]
+        pub_endpoints += identity.pub_endpoints[len(identity.endpoints) :]
+        return identity.model_copy(update={"endpoints": endpoints, "pub_endpoints": pub_endpoints})
+
+
+_shared: SharedClient | None = None
+_process_lock = forks.lock()
+
+
+def acquire_client() -> SharedClient:
+    """Take a reference to this process's client.
+
+    A new client is created on first use, after a fork, and after the connection to the peer was lost.
+    """
+    global _shared
+    with _process_lock:
+        if _shared is None or _shared.client.forked or _shared.client.connection.lost is not None:
+            _shared = SharedClient()
+        _shared.ref_count += 1
+        return _shared
 
 
 class ReconfigureHandle(BaseModel):
@@ -57,22 +115,15 @@ class ReconfigureHandle(BaseModel):
 class GroupParticipant:
     """This process's membership in a group, which persists across reconfigurations and peer restarts.
 
-    ``request`` is the request with which the current group was joined. ``acquire`` takes a new reference to
-    the shared client, and ``on_release`` is called after ``release`` has dropped the reference.
+    ``request`` is the request with which the current group was joined. Releasing the default group also
+    closes the client of its ``FrogStore``, if it was created with one.
     """
 
-    def __init__(
-        self,
-        request: JoinGroup,
-        client_ref: ClientRef,
-        acquire: Callable[[], ClientRef],
-        on_release: Callable[[], None],
-    ) -> None:
+    def __init__(self, request: JoinGroup, client_ref: SharedClient, *, is_default: bool) -> None:
         self.request = request
         self.reconfigured = self.destroyed = False
-        self._client_ref: ClientRef | None = client_ref
-        self._acquire = acquire
-        self._on_release = on_release
+        self._client_ref: SharedClient | None = client_ref
+        self._is_default = is_default
         self._token = secrets.token_hex(16)
         self._used_uuids: set[int] = set()
         self._subgroup_counts: Counter[tuple[int, ...]] = Counter()
@@ -85,9 +136,10 @@ class GroupParticipant:
         client_ref, self._client_ref = self._client_ref, None
         if client_ref is not None:
             client_ref.release()
-            self._on_release()
+            if self._is_default:
+                leave_job("destroyed")
 
-    def _ensure_connected(self) -> ClientRef:
+    def _ensure_connected(self) -> SharedClient:
         """Return the client reference, taking a new one after ``abort`` or if the peer was lost."""
         if self.destroyed:
             raise GroupBroken(f"Group {self.request.name!r} was destroyed and cannot be reconfigured.")
@@ -99,7 +151,7 @@ class GroupParticipant:
                 old.client.connection.pump()
             if old.client.connection.lost is None:
                 return old
-        client_ref = self._client_ref = self._acquire()
+        client_ref = self._client_ref = acquire_client()
         if old is not None:
             old.release()
         return client_ref
@@ -186,11 +238,8 @@ def unformed_group(client: Client, request: JoinGroup) -> GroupHandle:
     """Return a placeholder group that is unknown to the peer and fails every operation."""
     group = GroupHandle(client, 0, request)
     group.left = True
-    text = (
-        f"Group {request.name!r} was created with enable_reconfigure=True. "
-        "Call reconfigure() before using it."
-    )
-    group.fail(0, GroupBroken(text))
+    problem = f"Group {request.name!r} was created with enable_reconfigure=True."
+    group.fail(0, GroupBroken(f"{problem} Call reconfigure() before using it."))
     return group
 
 
@@ -293,12 +342,12 @@ def update_rank_maps(
         return
     rank_map = rank_maps[group] = {}
     for rank, handle in enumerate(handles):
-        is_available = (
-            handle.world_rank < size and handle.world_rank != own_rank and handle.world_rank not in rank_map
-        )
-        rank_map[
-            own_rank if rank == group.rank() else handle.world_rank if is_available else next(unused_ranks)
-        ] = rank
+        if rank == group.rank():
+            rank_map[own_rank] = rank
+        elif handle.world_rank < size and handle.world_rank != own_rank and handle.world_rank not in rank_map:
+            rank_map[handle.world_rank] = rank
+        else:
+            rank_map[next(unused_ranks)] = rank
 
 
 def _process_key(member: Member) -> tuple[str, str, int]:

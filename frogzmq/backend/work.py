@@ -23,7 +23,7 @@ import queue
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from types import FrameType
@@ -34,9 +34,9 @@ from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
+from frogzmq.backend import Duration, to_seconds
 from frogzmq.backend.buffers import run_deferred_write_backs
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
-from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.handles import OpHandle
 from frogzmq.client.messages import MessageHandle
@@ -85,7 +85,7 @@ class ErrorTensor(torch.Tensor):
 
 
 def _zeros(placeholder: ErrorTensor, size: Sequence[int]) -> torch.Tensor:
-    """With ``gradient_as_bucket_view``, these become a parameter's gradient, so they need its device."""
+    """Return zeros on the result's device, because ``gradient_as_bucket_view`` makes them a gradient."""
     return torch.zeros(size, device=placeholder.result_device)
 
 
@@ -120,24 +120,19 @@ class FrogFuture(torch.futures.Future[Any]):
         torch synchronizes the streams of those devices if it can. Otherwise ``then`` waits for the device.
         """
         self._devices = [*devices, *dict.fromkeys(t.device for t in tensors if not t.is_cpu)]
-        super().__init__(devices=[each for each in self._devices if accelerator_of(each).supports_futures])
+        supported = (device for device in self._devices if accelerator_of(device).supports_futures)
+        super().__init__(devices=list(supported))
 
     def complete_with(self, compute: Callable[[], Any]) -> None:
         """Complete the future with the result of ``compute()``, or with the error that it raises."""
-        if not self._devices:
-            self._complete(compute)
-            return
         # torch runs the callbacks with the current device of the completing thread.
-        with accelerator_of(self._devices[0]).select():
-            self._complete(compute)
-
-    def _complete(self, compute: Callable[[], Any]) -> None:
-        try:
-            # torch rejects a result on a GPU that is not among the future's devices.
-            self.set_result(compute())
-        except BaseException as error:  # As in torch, waiters must receive any kind of error.
-            self._set_unwrap_func(_unwrap)
-            self.set_result(ErrorTensor.of(error, *self._devices[:1]))
+        with accelerator_of(self._devices[0]).select() if self._devices else nullcontext():
+            try:
+                # torch rejects a result on a GPU that is not among the future's devices.
+                self.set_result(compute())
+            except BaseException as error:  # As in torch, waiters must receive any kind of error.
+                self._set_unwrap_func(_unwrap)
+                self.set_result(ErrorTensor.of(error, *self._devices[:1]))
 
     def then(self, callback: Callable[[torch.futures.Future[Any]], Any]) -> FrogFuture:
         """Chain a callback. frogzmq errors keep their type. Others become ``RuntimeError``, as in torch."""
@@ -176,7 +171,7 @@ def count_step(group: GroupHandle) -> None:
 
 
 def queue_wait_if_called_by_ddp(work: Work) -> bool:
-    """If DDP's reducer is calling ``get_future``, queue a wait for ``work`` at the end of the backward pass.
+    """Queue a wait for ``work`` at the end of the backward pass, if DDP's reducer is calling ``get_future``.
 
     This wait runs just before the reducer's own wait in C++, which ignores Ctrl-C and does not appear in
     profiles. Returns whether the caller is the reducer.
@@ -275,9 +270,9 @@ class FrogWork(GroupWork):
         ``timeout`` limits only this wait, and the op continues after it expires. If it is None, zero or
         negative, the op's own timeout applies.
         """
-        seconds = None if timeout is None else to_seconds(timeout)
+        seconds = 0.0 if timeout is None else to_seconds(timeout)
         try:
-            self._op.wait(seconds if seconds is None or seconds > 0 else None)
+            self._op.wait(seconds if seconds > 0 else None)
         except PlainError as error:
             raise to_torch_error(error) from None
         run_deferred_write_backs(self.outputs)

@@ -73,7 +73,7 @@ def _patch_torch(torch: Any) -> None:
 
 
 def _patch_accelerate(module: Any) -> None:
-    """Without a GPU, Accelerate and the Trainer ignore the launcher unless they are set to use the CPU."""
+    """Select the CPU if there is no GPU. Accelerate and the Trainer would otherwise ignore the launcher."""
     if module.torch.accelerator.device_count() == 0:
         os.environ["ACCELERATE_USE_CPU"] = "true"
 

@@ -19,7 +19,7 @@ class Hooks(NamedTuple):
     mode: Literal["team", "backend"]
     checkpoint: str = ""  #: The directory that holds the team's checkpoint. Empty for the program's own.
     exchange: str = "exact"
-    sync_every: int = 0  #: With DiLoCo, the steps in a round.
+    sync_every: int = 0  #: With DiLoCo, the inner steps per outer step.
     whole_batches: bool | None = None
     alone: str = "continue"
     follow: bool = True
@@ -27,7 +27,7 @@ class Hooks(NamedTuple):
 
     @classmethod
     def decode(cls, text: str) -> Hooks:
-        """Raises ``ConfigError`` if ``encode`` has not written the text."""
+        """Parse the result of ``encode``. Any other text raises ``ConfigError``."""
         try:
             return cls(**json.loads(text))
         except (TypeError, ValueError):

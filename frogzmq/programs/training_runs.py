@@ -14,6 +14,7 @@ from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import CHECKPOINT_DIRECTORY, ProgramRun
+from frogzmq.logs import log_routine
 from frogzmq.programs.hooks import Hooks
 
 logger = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ _runs: list[ProgramRun] = []
 def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> TeamOptions:
     """Return the options of the program's next training run. Exit if the previous one was stopped."""
     if _runs and _runs[-1].was_stopped:
-        logger.warning("The team was stopped, so the program's next training run does not begin.")
+        log_routine(logger, "The team was stopped, so the program's next training run does not begin.")
         sys.exit(0)
     number = len(_runs) + 1
     values: dict[str, Any] = {

@@ -205,7 +205,7 @@ def describe_device(device: torch.device) -> str:
 def describe_devices(tensors: Iterable[Tensor]) -> str:
     """Name the devices of the tensors, and the variables that decide which GPU an index stands for."""
     devices = sorted({tensor.device for tensor in tensors if not tensor.is_meta}, key=str)
-    text = " and ".join("the CPU" if each.type == "cpu" else describe_device(each) for each in devices)
+    text = " and ".join("the CPU" if device.type == "cpu" else describe_device(device) for device in devices)
     env = environment()
     masks = [f"{name}={env[name]}" for name in DEVICE_MASKS if name in env]
     return f"{text}, with {' '.join(masks)}" if masks and any(map(is_accelerator, devices)) else text

@@ -77,6 +77,6 @@ def copy_all(pairs: Iterable[Pair]) -> None:
 
 def host_copies(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
     """Return a contiguous copy of each tensor in host memory."""
-    copies = {key: torch.empty(each.shape, dtype=each.dtype, device="cpu") for key, each in tensors.items()}
+    copies = {key: torch.empty(like.shape, dtype=like.dtype, device="cpu") for key, like in tensors.items()}
     copy_all((copies[key], tensor) for key, tensor in tensors.items())
     return copies

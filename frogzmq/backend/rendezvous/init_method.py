@@ -23,13 +23,14 @@ from urllib.parse import parse_qs, unquote, urlparse
 
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
+from frogzmq.backend import to_seconds
 from frogzmq.backend.errors import as_torch_errors, to_torch_error
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.backend.timeouts import to_seconds
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import qualify_job_name, validate_job_name
 from frogzmq.config import as_range, environment, store_from_environment
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.logs import log_routine
 from frogzmq.wire.limits import GROUP_RANKS
 from frogzmq.wire.messages.jobs import JobJoin
 
@@ -55,7 +56,7 @@ _launcher_store_uses: dict[tuple[int, str], int] = {}
 
 
 def rendezvous_by_name(url: str, timeout: timedelta = DEFAULT_TIMEOUT, **_: Any) -> Rendezvous:
-    """torch's rendezvous handler for ``frogzmq://``. Yields (store, rank, world size)."""
+    """Yield (store, rank, world size) for ``frogzmq://``, as torch expects of a rendezvous handler."""
     yield _join_job(url, timeout)
     raise RuntimeError("The frogzmq:// handler cannot repeat a rendezvous. Call init_process_group again.")
 
@@ -82,7 +83,7 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     if previous_client is not None:
         previous_client.close(True, "the process is rejoining the job")
     client = Client()
-    client.jobs.on_note = lambda text: logger.warning("%s", text)
+    client.jobs.on_note = lambda text: log_routine(logger, "%s", text)
     departures: dict[int, str] = {}
     client.jobs.on_participant_left = lambda gone: departures.update({gone.node_rank: gone.text})
     request = JobJoin(
@@ -139,14 +140,11 @@ def num_nodes_waiting() -> int:
         ```
     """
     with as_torch_errors():
-        for key, client in list(_clients.items()):
-            if key[0] == os.getpid():
-                # Ranks started by a launcher are not participants of its job, so they query by round ID.
-                return (
-                    client.queries.round(key[1]).waiting
-                    if key in _launcher_store_uses
-                    else client.jobs.num_waiting()
-                )
+        for key, client in _own_clients().items():
+            # Ranks started by a launcher are not participants of its job, so they query by round ID.
+            if key in _launcher_store_uses:
+                return client.queries.round(key[1]).waiting
+            return client.jobs.num_waiting()
     return 0
 
 
@@ -155,29 +153,21 @@ waiting = num_nodes_waiting  # An alias that is part of the released API.
 
 def departed_job_ranks() -> dict[int, str]:
     """Return the ranks that have left the job of this process's default group, each with the reason."""
-    jobs = [
-        departures for key, departures in _departures.items() if key in _clients and key[0] == os.getpid()
-    ]
-    return {rank: text for departures in jobs for rank, text in departures.items()}
+    return {rank: text for key in _own_clients() for rank, text in _departures.get(key, {}).items()}
 
 
-def on_world_failed(reason: str) -> None:
-    """Leave the job after a failed ``init_process_group``.
-
-    The attempt is not counted as a use of the launcher's store, so that a retry uses the same key prefix.
-    """
-    for key in [key for key in _clients if key[0] == os.getpid()]:
-        _clients.pop(key).close(False, reason)
+def leave_job(reason: str, *, has_failed: bool = False) -> None:
+    """Leave the job of a default group that was destroyed or has failed to form. The peer can then exit."""
+    for key in _own_clients():
+        _clients.pop(key).close(not has_failed, reason)
         _departures.pop(key, None)
-        if key in _launcher_store_uses:
-            _launcher_store_uses[key] -= 1
+        if has_failed and key in _launcher_store_uses:
+            _launcher_store_uses[key] -= 1  # A retry must use the same key prefix.
 
 
-def on_world_destroyed() -> None:
-    """Leave the job after the default group is destroyed. Disconnecting also allows the peer to exit."""
-    for key in [key for key in _clients if key[0] == os.getpid()]:
-        _clients.pop(key).close(True, "destroyed")
-        _departures.pop(key, None)
+def _own_clients() -> dict[tuple[int, str], Client]:
+    """Return the clients that were not inherited through a fork."""
+    return {key: client for key, client in list(_clients.items()) if key[0] == os.getpid()}
 
 
 def _parse_size(url: str, query: dict[str, str]) -> tuple[int, int]:
@@ -241,9 +231,8 @@ def open_store(
     env = environment()
     # A launcher hosts the store at the address that it exports. If the script names a different address,
     # rank 0 hosts the store there.
-    launcher_is_server = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and (
-        (env.get("MASTER_ADDR"), env.get("MASTER_PORT")) == (host, str(port))
-    )
+    is_exported = (env.get("MASTER_ADDR"), env.get("MASTER_PORT")) == (host, str(port))
+    launcher_is_server = is_exported and env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     is_server = rank == 0 and not launcher_is_server
     if not is_server:
         with as_torch_errors():
@@ -282,7 +271,7 @@ def _await_master(host: str, port: int, timeout_s: float) -> None:
             )
         if waited >= next_warning_s:
             next_warning_s = waited + min(2 * next_warning_s, 30.0)
-            logger.warning("Waiting for rank 0 or the launcher at %s:%d (%s).", host, port, reason)
+            log_routine(logger, "Waiting for rank 0 or the launcher at %s:%d (%s).", host, port, reason)
         time.sleep(min(retry_delay_s, max(0.0, timeout_s - waited)))
         retry_delay_s = min(1.5 * retry_delay_s, 0.25)
 
@@ -290,7 +279,7 @@ def _await_master(host: str, port: int, timeout_s: float) -> None:
 def rendezvous_from_env(
     original: Callable[..., Rendezvous], url: str, timeout: timedelta = DEFAULT_TIMEOUT, **kwargs: Any
 ) -> Rendezvous:
-    """torch's rendezvous handler for ``env://``. Under a frogzmq launcher, it uses that launcher's store."""
+    """Yield (store, rank, world size) for ``env://``, with the store of a frogzmq launcher if it has one."""
     env = environment()
     query = {name: values[-1] for name, values in parse_qs(urlparse(url).query).items()}
     has_rank = "RANK" in env or "rank" in query  # Accelerate makes one up

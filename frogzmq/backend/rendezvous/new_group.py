@@ -53,7 +53,7 @@ import platform
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -63,8 +63,9 @@ from torch._C._distributed_c10d import PrefixStore, Store
 import frogzmq
 from frogzmq import errors
 from frogzmq.client.lifecycle import summarize_error
+from frogzmq.logs import log_routine
 from frogzmq.platform import forks, processes
-from frogzmq.text import list_some
+from frogzmq.text import format_ranks
 from frogzmq.wire import messages
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import Member
@@ -126,7 +127,7 @@ def rendezvous_group(
     identity: Identity,
     timeout_s: float,
     ranks: Sequence[int],
-    liveness: Liveness | None,
+    liveness: Liveness,
     offer: Callable[[FormedGroup], Any],
 ) -> tuple[FormedGroup, Any]:
     """Publish this rank in the store and wait until all other ranks have arrived.
@@ -140,7 +141,7 @@ def rendezvous_group(
         timeout_s: How long to wait for the other ranks.
         ranks: The global ranks of the members, or empty for the default group. torch numbers groups per
             process, so groups with different members can share a name unless every rank creates every group.
-        liveness: The local peer's knowledge of other processes, if available.
+        liveness: The local peer's knowledge of other processes.
         offer: Tells the local peer that this rank is joining a group. It returns an object whose ``leave``
             method withdraws the offer.
 
@@ -168,9 +169,8 @@ def rendezvous_group(
             raise errors.WireError(
                 f"The store holds a malformed member record for group {name!r}: {error}"
             ) from None
-        formed = FormedGroup(
-            blake3(session.encode(), derive_key_context=_GROUP_ID_CONTEXT).hexdigest(16), members
-        )
+        gid = blake3(session.encode(), derive_key_context=_GROUP_ID_CONTEXT).hexdigest(16)
+        formed = FormedGroup(gid, members)
         offers.append((formed, offer(formed)))
         return offers[-1][1]
 
@@ -178,7 +178,8 @@ def rendezvous_group(
     # ``use_local_synchronization``, torch derives the name from the members and from the number of groups
     # that the process has created, which can differ between ranks. Such groups are identified only by their
     # members and their order: the second group with the same members on one rank is the second on all ranks.
-    scope = f"{'group' if is_hashed(name) else name} of {_members_key(ranks)}" if ranks else "world"
+    label = "group" if is_hashed(name) else name
+    scope = f"{label} of {_members_key(ranks)}" if ranks else "world"
     group_store = PrefixStore(f"frogzmq {scope}", world_store(store, ranks) or store)
     with DeadlockCheck(store, name, ranks, rank, process.token) as deadlock:
         checks = LegacyProtocolCheck(store, name, ranks, rank, record), deadlock
@@ -287,11 +288,13 @@ class RankRendezvous:
         self._claimed = self._voted = self._saw_open = formed = False
         reason = "the rendezvous failed"
         try:
-            formed = self._claim() and self._await_outcome()
+            if self._claim():
+                formed = self._await_outcome()
         except BaseException as error:
             reason = summarize_error(error)
             if not isinstance(error, RuntimeError) or isinstance(error, errors.FrogError):
-                formed = self._claimed and self._leave(error)
+                if self._claimed:
+                    formed = self._leave(error)
                 if not formed:
                     raise
             # The store is gone, but this rank has voted. The store's host may have finished with the group
@@ -374,9 +377,8 @@ class RankRendezvous:
             if now >= self._next_liveness_check_at:
                 self._check_ranks()
             self._process.sleep(max(0.0, min(poll_interval_s, self._deadline - now)))
-            poll_interval_s = min(
-                1.5 * poll_interval_s, MAX_POLL_INTERVAL_S / 10 if self._voted else MAX_POLL_INTERVAL_S
-            )
+            longest_s = MAX_POLL_INTERVAL_S / 10 if self._voted else MAX_POLL_INTERVAL_S
+            poll_interval_s = min(1.5 * poll_interval_s, longest_s)
 
     def _read_all_claims(self) -> bool:
         """Read every rank's claim. Return False if one is missing or has a different world size.
@@ -420,12 +422,8 @@ class RankRendezvous:
         * ``quit``: the rank that timed out. ``life`` is its ``process_info``.
         * ``by``, ``kernel`` and ``at``: the writer's token, its kernel, and the time in seconds since boot.
         """
-        proposed = {
-            "kernel": self._process.kernel,
-            "at": self._process.uptime(),
-            "by": self._process.token,
-            **outcome,
-        }
+        writer = {"kernel": self._process.kernel, "at": self._process.uptime(), "by": self._process.token}
+        proposed = writer | outcome
         end: JsonRecord = self._store.set_if_absent(self._key("end"), proposed)
         if end == proposed:
             self._store.add("generation", 1)  # Processes that arrive later can skip this generation.
@@ -450,11 +448,8 @@ class RankRendezvous:
 
         It must be later than both the start of this process and the end of its last rendezvous.
         """
-        return (
-            bool(event["kernel"])
-            and event["kernel"] == self._process.kernel
-            and event["at"] >= self._stale_before
-        )
+        is_local = bool(event["kernel"]) and event["kernel"] == self._process.kernel
+        return is_local and event["at"] >= self._stale_before
 
     def _leave(self, error: BaseException) -> bool:
         """Record in the store that this rank is giving up because of ``error``.
@@ -487,9 +482,8 @@ class RankRendezvous:
         self._checked_previous = True
         self._read_claims()
         self._compare_sizes()
-        departed = {
-            rank: text for rank, text in self._liveness.departed_ranks().items() if rank != self._rank
-        }
+        departed = dict(self._liveness.departed_ranks())
+        departed.pop(self._rank, None)
         if departed or self._process.clock() >= self._next_missing_rank_check_at:
             self._next_missing_rank_check_at = self._process.clock() + CHECK_INTERVAL_S
             for check in self._checks:  # Run these first, because they may explain why a rank left.
@@ -511,20 +505,16 @@ class RankRendezvous:
                     end["code"], f"{end['text']} This was reported by rank {rank}, whose process has exited."
                 )
         now = self._process.clock()
-        self._next_liveness_check_at = now + max(
-            HEARTBEAT_INTERVAL_S, self._size * self._size / MAX_STORE_READS_PER_S
-        )
+        self._next_liveness_check_at = now + max(HEARTBEAT_INTERVAL_S, self._size**2 / MAX_STORE_READS_PER_S)
         if now >= self._next_warning_at:
             self._warning_interval_s = min(2 * self._warning_interval_s, MAX_WARNING_INTERVAL_S)
             self._next_warning_at = now + self._warning_interval_s
-            logger.warning(
-                "Group %r is waiting for %s (%d of %d ranks have joined).%s",
-                self._name,
-                _format_ranks(self._missing()),
-                len(self._claims),
-                self._size,
-                self._describe_timed_out(),
-            )
+            progress = f"{len(self._claims)} of {self._size} ranks have joined"
+            text = f"Group {self._name!r} is waiting for {format_ranks(self._missing())} ({progress})."
+            if timed_out := self._describe_timed_out():
+                logger.warning("%s%s", text, timed_out)
+            else:
+                log_routine(logger, "%s", text)
 
     def _read_claims(self) -> None:
         for rank in range(self._size):
@@ -545,11 +535,12 @@ class RankRendezvous:
         beat = self._store.get(self._key(rank, "beat")) or ""
         last_beat, changed_at, has_changed = self._heartbeats.get(key, (beat, now, False))
         if beat != last_beat:
-            last_beat = beat
             changed_at = now
             has_changed = True
-        self._heartbeats[key] = last_beat, changed_at, has_changed
-        return False if now - changed_at >= HEARTBEAT_TIMEOUT_S else has_changed or None
+        self._heartbeats[key] = beat, changed_at, has_changed
+        if now - changed_at >= HEARTBEAT_TIMEOUT_S:
+            return False
+        return True if has_changed else None
 
     def _on_dead_claimant(self, rank: int, record: JsonRecord) -> None:
         """End the generation because the claimant of ``rank`` is dead, with an error if it died recently."""
@@ -562,9 +553,10 @@ class RankRendezvous:
             process_info["at"] = max(process_info["at"], float(self._store.get(self._key(rank, "beat")) or 0))
             is_recent = self._is_recent(process_info)
         text = f"Rank {rank} ({_format_process(record)}) died while group {self._name!r} was forming."
-        outcome = (
-            {"code": "RankLost", "text": text} if is_recent else {"text": f"{text} Its claim was stale."}
-        )
+        if is_recent:
+            outcome = {"code": "RankLost", "text": text}
+        else:
+            outcome = {"text": f"{text} Its claim was stale."}
         self._end_generation(outcome | {"dead": rank})
         self._ever_seen.discard(rank)
 
@@ -583,9 +575,8 @@ class RankRendezvous:
         holder = self._store.get(f"{prefix}{self._rank}")
         if holder is None or holder["token"] == self._process.token:
             return
-        if self._process.is_alive(holder["life"]) and self._liveness.is_in_any_group(
-            int(holder["life"]["pid"])
-        ):
+        process_info = holder["life"]
+        if self._process.is_alive(process_info) and self._liveness.is_in_any_group(int(process_info["pid"])):
             raise self._duplicate_rank_error(holder)
 
     def _missing(self) -> list[int]:
@@ -595,14 +586,14 @@ class RankRendezvous:
 
     def _describe_timed_out(self) -> str:
         ranks = [rank for rank in self._timed_out if rank not in self._claims]
-        return f" Earlier, {_format_ranks(ranks)} joined but timed out." if ranks else ""
+        return f" Earlier, {format_ranks(ranks)} joined but timed out." if ranks else ""
 
     def _timeout_error(self) -> errors.DeadlineExceeded:
         missing = self._missing()
         details = "".join(check.describe_missing(missing) for check in self._checks)
         return errors.DeadlineExceeded(
             f"Group {self._name!r} of {self._size} ranks did not form within the timeout of "
-            f"{self._timeout_s:g} s. It is missing {_format_ranks(missing)}. Every rank must be able to "
+            f"{self._timeout_s:g} s. It is missing {format_ranks(missing)}. Every rank must be able to "
             "reach this store and must call init_process_group or new_group with "
             f"it.{self._describe_timed_out()}{details}"
         )
@@ -640,10 +631,8 @@ class JsonStore:
         return bool(self._store.check(keys))
 
     def get_many(self, keys: list[str]) -> list[Any]:
-        has_multi_get = self._store.has_extended_api()
-        return [
-            *map(json.loads, self._store.multi_get(keys) if has_multi_get else map(self._store.get, keys))
-        ]
+        texts = self._store.multi_get(keys) if self._store.has_extended_api() else map(self._store.get, keys)
+        return [json.loads(text) for text in texts]
 
 
 # ------------------------------------------------------------------------- process liveness
@@ -744,12 +733,12 @@ def check_versions(name: str, rank: int, records: Mapping[int, Mapping[str, obje
     if rank == 0 and len(set(texts.values())) > 1:
         ranks_by_version = {text: [r for r in texts if texts[r] == text] for text in texts.values()}
         combination = "; ".join(
-            f"{text} on {_format_ranks(ranks)}" for text, ranks in ranks_by_version.items()
+            f"{text} on {format_ranks(ranks)}" for text, ranks in ranks_by_version.items()
         )
         if combination not in _logged_versions:
             _logged_versions.add(combination)
-            logger.warning(
-                "The ranks of group %r run different but compatible versions: %s.", name, combination
+            log_routine(
+                logger, "The ranks of group %r run different but compatible versions: %s.", name, combination
             )
 
 
@@ -822,7 +811,8 @@ class DeadlockCheck:
         self._store = JsonStore(world) if world is not None else None
         # With use_local_synchronization, torch's name for the group can differ between ranks.
         self._local_sync = is_hashed(name)
-        self._group_text = f"{'group' if self._local_sync else f'group {name!r}'} of ranks {list(ranks)}"
+        label = "group" if self._local_sync else f"group {name!r}"
+        self._group_text = f"{label} of ranks {list(ranks)}"
         self._ranks = ranks
         self._global_rank = ranks[rank] if ranks else rank
         self._token = token
@@ -859,10 +849,8 @@ class DeadlockCheck:
             # Threads may create groups in any order, so it is a deadlock only if each process waits for one
             # group.
             single_threaded = _pending_groups == 1 and wait_record["open"] == 1
-            if (still_waiting and single_threaded) or wait_record["against"] == [
-                self._token,
-                self._group_text,
-            ]:
+            was_detected = wait_record["against"] == [self._token, self._group_text]
+            if (still_waiting and single_threaded) or was_detected:
                 self._write(awaited, [wait_record["token"], wait_record["group"]])
                 advice = "" if self._local_sync else ", or pass use_local_synchronization=True"
                 raise errors.Mismatch(
@@ -874,10 +862,11 @@ class DeadlockCheck:
 
     def describe_missing(self, missing: Iterable[int]) -> str:
         """Return sentences, each with a leading space, that say where the missing ranks are waiting."""
-        wait_records = self._read([self._ranks[rank] for rank in missing] if self._store is not None else [])
+        if self._store is None:
+            return ""
         return "".join(
             f" Global rank {rank} is waiting in {wait_record['group']} for ranks {wait_record['missing']}."
-            for rank, wait_record in wait_records
+            for rank, wait_record in self._read(self._ranks[rank] for rank in missing)
         )
 
     def _write(self, missing: Sequence[int], against: Sequence[str] = ()) -> None:
@@ -898,16 +887,13 @@ class DeadlockCheck:
         # Each rank has one such key, which describes the group that it is waiting for.
         self._store.set(f"frogzmq asks/{self._global_rank}", record)
 
-    def _read(self, ranks: Iterable[int]) -> list[tuple[int, JsonRecord]]:
-        """Return the wait records of those ``ranks`` that are waiting in a different group."""
-        wait_records = [
-            (rank, self._store.get(f"frogzmq asks/{rank}")) for rank in ranks if self._store is not None
-        ]
-        return [
-            (rank, wait_record)
-            for rank, wait_record in wait_records
-            if wait_record and wait_record["missing"] and wait_record["group"] != self._group_text
-        ]
+    def _read(self, ranks: Iterable[int]) -> Iterator[tuple[int, JsonRecord]]:
+        """Yield the wait records of those ``ranks`` that are waiting in a different group."""
+        assert self._store is not None
+        for rank in ranks:
+            wait_record = self._store.get(f"frogzmq asks/{rank}")
+            if wait_record and wait_record["missing"] and wait_record["group"] != self._group_text:
+                yield rank, wait_record
 
 
 def is_hashed(name: str) -> bool:
@@ -920,7 +906,7 @@ def world_store(store: Store, ranks: Sequence[int]) -> Store | None:
 
     ``ranks`` is empty if ``store`` belongs to the default group itself.
     """
-    for _ in range(_PREFIX_LAYERS + bool(ranks)):
+    for _ in range(_PREFIX_LAYERS + 1 if ranks else _PREFIX_LAYERS):
         inner = getattr(store, "underlying_store", None)
         if inner is None:
             return None
@@ -942,9 +928,3 @@ def _machine_name(record: Mapping[str, object]) -> str:
     """Return the name that the CLI uses for a rank's machine, falling back to the host name."""
     member = _as_dict(record.get("member"))
     return str(_as_dict(member.get("who")).get("name") or member.get("host", "?"))
-
-
-def _format_ranks(ranks: Iterable[int]) -> str:
-    """Format ranks as ``rank 2`` or ``ranks 2, 3``. A list of more than 20 is truncated."""
-    numbers = sorted(ranks)
-    return f"rank{'s' * (len(numbers) != 1)} {list_some(numbers)}"

@@ -15,8 +15,8 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import DistNetworkError, DistStoreError, QueueEmptyError
 
 from frogzmq import errors
-from frogzmq.backend.errors import DeadlineExceeded, PeerUnreachable, to_torch_error
-from frogzmq.backend.timeouts import Duration, to_seconds
+from frogzmq.backend import Duration, to_seconds
+from frogzmq.backend.errors import ConfigError, DeadlineExceeded, PeerUnreachable, to_torch_error
 from frogzmq.client.client import Client
 from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed
@@ -41,6 +41,8 @@ class FrogStore(Store):
     ``machines`` is the number of machines in the round.
     """
 
+    timeout: timedelta  # a property that torch's stubs lack
+
     def __init__(
         self, client: Client, round_id: str, machines: int, timeout: timedelta = timedelta(seconds=300)
     ) -> None:
@@ -53,7 +55,8 @@ class FrogStore(Store):
 
     @classmethod
     def from_round(cls, client: Client, formed: JobFormed, timeout: timedelta) -> FrogStore:
-        return cls(client, formed.round, len({each.peer for each in formed.participants}), timeout)
+        peers = {participant.peer for participant in formed.participants}
+        return cls(client, formed.round, len(peers), timeout)
 
     # ------------------------------------------------------------------------- keys
     def set(self, key: str, value: str | bytes) -> None:
@@ -128,14 +131,9 @@ class FrogStore(Store):
         return True
 
     def clone(self) -> FrogStore:
-        return FrogStore(self.client, self.round, self.machines, self._get_timeout())
+        return FrogStore(self.client, self.round, self.machines, self.timeout)
 
     # ------------------------------------------------------------------------ calls
-    def _get_timeout(self) -> timedelta:
-        timeout = getattr(self, "timeout")  # noqa: B009  # a property that torch's stubs lack
-        assert isinstance(timeout, timedelta)
-        return timeout
-
     def _build_call(
         self,
         op: KeyValueOp,
@@ -147,18 +145,16 @@ class FrogStore(Store):
     ) -> KeyValueCall:
         """Validate the arguments and build a request, without sending it."""
         if len(key) > KEY_CHARS or max(len(value), len(expected)) > VALUE_BYTES:
-            raise to_torch_error(
-                errors.ConfigError(
-                    f"The store cannot perform {op} on key {key[:80]!r}. The limits are {KEY_CHARS} "
-                    f"characters per key and {VALUE_BYTES} bytes per value, but got {len(key)} and "
-                    f"{max(len(value), len(expected))}. Use a collective to send tensors or large objects."
-                )
+            raise ConfigError(
+                f"The store cannot perform {op} on key {key[:80]!r}. The limits are {KEY_CHARS} "
+                f"characters per key and {VALUE_BYTES} bytes per value, but got {len(key)} and "
+                f"{max(len(value), len(expected))}. Use a collective to send tensors or large objects."
             )
         if not -(1 << 63) <= amount < 1 << 63:
             raise OverflowError(
                 f"The store cannot perform {op} on key {key!r}, because {amount} does not fit in 64 bits."
             )
-        wait_s = max(0.0, to_seconds(self._get_timeout() if timeout is None else timeout))
+        wait_s = max(0.0, to_seconds(self.timeout if timeout is None else timeout))
         return KeyValueCall(
             op=op, key=key, value=value, expected=expected, amount=amount, wait_s=min(wait_s, 1e9)
         )

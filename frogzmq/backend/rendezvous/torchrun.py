@@ -47,6 +47,7 @@ from frogzmq.client import jobs
 from frogzmq.client.client import Client
 from frogzmq.config import set_for_children, store_variable
 from frogzmq.core.connections.contact import host_of
+from frogzmq.logs import log_routine
 from frogzmq.wire.messages.jobs import JobJoin
 
 logger = logging.getLogger(__name__)
@@ -148,10 +149,11 @@ class FrogRendezvous(RendezvousHandler):
         set_for_children("FROGZMQ_STORE", store_variable(formed.round, store.machines, address, port))
         set_for_children("FROGZMQ_NNODES", f"{request.min_size}:{request.max_size}")
         register()  # Forked workers do not import torch again, so they would not notice these variables.
-        logger.warning(
+        log_routine(
+            logger,
             "Job %r is starting on %s. This is machine %d of %d.",
             self._job,
-            ", ".join(each.name for each in formed.participants),
+            ", ".join(participant.name for participant in formed.participants),
             formed.node_rank,
             len(formed.participants),
         )
@@ -163,7 +165,7 @@ class FrogRendezvous(RendezvousHandler):
                 self._client = Client()
             except errors.FrogError as error:
                 raise RendezvousConnectionError(str(error)) from None
-            self._client.jobs.on_note = lambda text: logger.warning("%s", text)
+            self._client.jobs.on_note = lambda text: log_routine(logger, "%s", text)
             self._warned_unresponsive = False
         return self._client
 

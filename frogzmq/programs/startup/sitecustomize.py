@@ -7,10 +7,17 @@ from importlib.util import find_spec, module_from_spec
 
 
 def _install_hooks() -> None:
-    if find_spec("frogzmq") is not None:  # the program may also start a tool that has another interpreter
-        from frogzmq.programs.install import install
+    if find_spec("frogzmq") is None:  # the program may also start a tool that has another interpreter
+        return
+    from frogzmq.programs import backend, team
+    from frogzmq.programs.hooks import HOOKS_VARIABLE, Hooks
+    from frogzmq.programs.imports import patch_after_import
+    from frogzmq.programs.refusals import refuse_torchrun
 
-        install()
+    if text := os.environ.get(HOOKS_VARIABLE):
+        hooks = Hooks.decode(text)
+        patches = team.patches(hooks) if hooks.mode == "team" else backend.PATCHES
+        patch_after_import({**patches, "torch.distributed.launcher.api": refuse_torchrun})
 
 
 def _run_hidden_module() -> None:
