@@ -27,19 +27,6 @@ from frogzmq.text import format_bytes
 from frogzmq.wire.content import ChunkRef, ContentManifest
 from frogzmq.wire.team import StateManifest
 
-__all__ = [
-    "FileEntry",
-    "MissingChunks",
-    "check_destination",
-    "check_kind",
-    "checkout",
-    "extract",
-    "is_intact",
-    "list_files",
-    "read_state",
-    "restamp",
-]
-
 _BAD_NAME_ERRNOS = (errno.EINVAL, errno.EILSEQ, errno.ENAMETOOLONG)
 
 
@@ -98,20 +85,24 @@ def checkout(
             store.keep_copies(digest)
         if _matches_record(store, digest, dest, entries):
             return
-        with staging.staged(
-            store.index, staging.directory_for(dest), lambda: report(0, manifest.size)
-        ) as new:
+        directory = staging.directory_for(dest)
+        with staging.staged(store.index, directory, lambda: report(0, manifest.size)) as new:
             if _matches_record(store, digest, dest, entries):  # written by the process that had the lock
                 return
             check_destination(dest, manifest.size, merge=merge)
             _check_targets(dest, entries, manifest.kind == "directory")
             if manifest.kind == "state":
-                _write_state(store, manifest, new, report)
+                refs = {ref.digest: ref for ref in manifest.data}
+                tensors = states.named_tensors(read_state(store, manifest))
+                states.write_safetensors(
+                    new, tensors, lambda chunk: store.require_chunk(manifest, refs[chunk]), progress=report
+                )
             else:
                 _write(store, manifest, entries, new, report)
-            for path in (new / entry.path for entry in entries if read_only and not entry.is_directory):
-                with suppress(OSError):  # some file systems have no permissions
-                    path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o222)
+            if read_only:
+                for path in (new / entry.path for entry in entries if not entry.is_directory):
+                    with suppress(OSError):  # some file systems have no permissions
+                        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o222)
             file_states = _publish(store, digest, new, dest, entries, merge)
             if file_states is not None and not keep_chunks:
                 _refer_to(store, manifest, entries, file_states, dest)
@@ -206,7 +197,9 @@ def _check_targets(dest: Path, entries: Sequence[FileEntry], is_directory: bool)
     exists = dest.exists()
     if exists and not (dest.is_dir() if is_directory else dest.is_file()):
         raise ConfigError(f"Cannot replace {dest}: it is not a {'directory' if is_directory else 'file'}.")
-    for entry in entries if is_directory else ():
+    if not is_directory:
+        return
+    for entry in entries:
         if files.is_reserved_name(entry.path.rpartition("/")[2]):
             raise ConfigError(
                 f"Cannot write {entry.path!r} to {dest}: this system does not allow that name. Rename it on "
@@ -259,20 +252,10 @@ def _write(
                 os.close(fd)
     if skipped:
         entries = [entry for entry in entries if entry.path not in skipped]
-    directories = [root.parent, *([root] if manifest.kind == "directory" else [])]
+    directories = [root.parent, root] if manifest.kind == "directory" else [root.parent]
     directories += [root / entry.path for entry in entries if entry.is_directory]
     files.sync_many((root / entry.path for entry in entries if not entry.is_directory), directories)
     progress(done, manifest.size)
-
-
-def _write_state(
-    store: Store, manifest: ContentManifest, path: Path, progress: Callable[[int, int], None]
-) -> None:
-    refs = {ref.digest: ref for ref in manifest.data}
-    tensors = states.named_tensors(read_state(store, manifest))
-    states.write_safetensors(
-        path, tensors, lambda digest: store.require_chunk(manifest, refs[digest]), progress=progress
-    )
 
 
 def _tensor_references(state: StateManifest, path: Path) -> Iterator[tuple[ChunkRef, Path, int]]:

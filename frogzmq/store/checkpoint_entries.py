@@ -37,9 +37,9 @@ class CheckpointLabel(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> CheckpointLabel | None:
-        """Return None if ``text`` is the label of other content."""
+        """Parse a label. Return None if it is that of other content."""
         match = _LABEL.fullmatch(text)
-        return match and cls(match[1], int(match[2]), match[3], int(match[4]))
+        return cls(match[1], int(match[2]), match[3], int(match[4])) if match else None
 
 
 def register(store: Store, files: CheckpointFiles, job: str) -> None:

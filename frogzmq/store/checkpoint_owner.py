@@ -27,7 +27,7 @@ POLL_INTERVAL_S = 0.02
 
 
 def claim_for_sweep_line(directory: Path, has_checkpoints: Callable[[], bool]) -> None:
-    """In a line of a sweep, make ``directory`` that line's own. Call this before using the directory.
+    """Reserve ``directory`` for this process's line of a sweep, if any. Call this before using it.
 
     Args:
         directory: It is created if needed.
@@ -54,7 +54,8 @@ def claim_for_sweep_line(directory: Path, has_checkpoints: Callable[[], bool]) -
         if owner is None:
             problem = "already has checkpoints of an earlier run"
         else:
-            problem = f"belongs to {f'line {owner}' if owner else 'another line'}, according to {OWNER_FILE}"
+            other = f"line {owner}" if owner else "another line"
+            problem = f"belongs to {other}, according to {OWNER_FILE}"
     raise ConfigError(
         f"Line {line} of the sweep needs its own checkpoint directory, but {directory} {problem}. "
         f"{OWN_DIRECTORY_ADVICE}"

@@ -81,7 +81,7 @@ class CheckpointFiles:
         self._last_step = 0  # of the last checkpoint that this object loaded or saved
 
     def claim(self) -> None:
-        """In a line of a sweep, raise ``ConfigError`` unless the directory is or becomes that line's own."""
+        """Reserve the directory for this process's line of a sweep, if any, or raise ``ConfigError``."""
         claim_for_sweep_line(self.directory, self.has_checkpoints)
 
     def has_checkpoints(self) -> bool:
@@ -96,7 +96,10 @@ class CheckpointFiles:
         try:
             self._chunk_directory.mkdir(parents=True, exist_ok=True)
             for directory in (self.directory, self._chunk_directory):
-                _check_writable(directory)
+                # On Windows, `tempfile` would retry almost forever in a directory that denies access.
+                probe = directory / f".probe-{os.urandom(8).hex()}"
+                os.close(files.open_file(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+                files.remove(probe)
         except OSError as error:
             if isinstance(error, FileExistsError) or not os.path.isdir(self.directory):
                 raise self._cannot("store", error) from None
@@ -122,7 +125,8 @@ class CheckpointFiles:
         for path, text in self._read_manifests().items():
             if text != self._damaged.get(path):
                 with _unless_deleted():
-                    found += [SavedCheckpoint(path, each, path.stat().st_mtime) for each in _parse([text])]
+                    saved_at = path.stat().st_mtime
+                    found += [SavedCheckpoint(path, manifest, saved_at) for manifest in _parse([text])]
         return found
 
     def chunk_path(self, digest: str) -> Path:
@@ -209,15 +213,15 @@ class CheckpointFiles:
             with self._locked() as exclusive:
                 existing = self._read_manifests()
                 # Another process may have replaced a damaged manifest since it was loaded.
-                damaged = [each for each in existing if existing[each] == self._damaged.get(each)]
-                intact = _parse(existing[each] for each in existing if each not in damaged)
+                damaged = [old for old in existing if existing[old] == self._damaged.get(old)]
+                intact = _parse(existing[old] for old in existing if old not in damaged)
                 check(intact)
                 try:
                     with self._pending(text, exclusive):
                         self._store_all(chunks)
-                        for each in damaged:
+                        for old in damaged:
                             with suppress(FileNotFoundError):
-                                files.replace(each, each.with_suffix(".damaged"))
+                                files.replace(old, old.with_suffix(".damaged"))
                         self._damaged = {}
                         write_atomic(path, text, "checkpoint")
                     if step < self._last_step:
@@ -259,9 +263,8 @@ class CheckpointFiles:
     def _store_all(self, chunks: Mapping[str, NDArray[np.uint8]]) -> None:
         # NFS asks the server when a directory is listed, but may answer `exists` from its cache.
         intact = self._verified.intersection(os.listdir(self._chunk_directory))
-        _run_concurrently(
-            lambda name: self._store(name, chunks[name]), (name for name in chunks if name not in intact)
-        )
+        missing = [name for name in chunks if name not in intact]
+        _run_concurrently(lambda name: self._store(name, chunks[name]), missing)
         files.sync_directory(self._chunk_directory)
 
     def _store(self, digest: str, data: NDArray[np.uint8]) -> None:
@@ -279,7 +282,7 @@ class CheckpointFiles:
             os.fsync(file.fileno())
 
     def _supersede_after(self, saved: Path) -> None:
-        """After a rollback, set aside the later checkpoints, so that a restart does not resume from them."""
+        """Set aside the later checkpoints after a rollback, so that a restart does not resume from them."""
         for path in self.manifest_paths():
             if path > saved:
                 with suppress(FileNotFoundError):
@@ -301,7 +304,7 @@ class CheckpointFiles:
                 files.remove(path)
 
     def _needed_chunks(self) -> set[str]:
-        """Read the manifests in the order in which they are written, so that none is missed."""
+        # Read the manifests in the order in which they are written, so that none is missed.
         texts = []
         for path in self._pending_paths():
             with _unless_deleted():
@@ -376,13 +379,6 @@ def _lock_file(fd: int, path: Path, deadline: float) -> bool:
             f"Another process has held the checkpoint lock {path} for {DISK_TIMEOUT_S:g} s. End that process."
         )
     return True
-
-
-def _check_writable(directory: Path) -> None:
-    """On Windows, ``tempfile`` would retry almost forever in a directory that denies access."""
-    path = directory / f".probe-{os.urandom(8).hex()}"
-    os.close(files.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
-    files.remove(path)
 
 
 def _parse(texts: Iterable[bytes]) -> list[StateManifest]:

@@ -40,9 +40,8 @@ class ChunkFiles:
         files.make_private_dir(self._temporary)
         path = self._temporary / f"{os.urandom(8).hex()}.chunk"
         try:
-            with open(
-                files.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=True), "wb"
-            ) as file:
+            fd = files.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=True)
+            with open(fd, "wb") as file:
                 file.write(data)  # type: ignore[arg-type]  # as in digests
             yield path
         finally:

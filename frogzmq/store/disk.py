@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from frogzmq.config import DEFAULT_STORE_BYTES
 from frogzmq.digests import Buffer
@@ -44,8 +44,6 @@ from frogzmq.wire.content import (
     is_root,
     parse_manifest,
 )
-
-T = TypeVar("T")
 
 MAX_LABEL_CHARS = 200
 MIN_PREFIX_CHARS = 4
@@ -150,7 +148,7 @@ class Store(Closable):
             raise write_error(self.directory, error) from error
 
     def ensure_owned(self, ref: ChunkRef, data: Buffer) -> None:
-        """Like ``write_chunk``, but do nothing if the store already owns an intact copy."""
+        """Store a chunk as ``write_chunk`` does, unless the store already owns an intact copy."""
         if self.missing([ref], owned=True) or self._read_owned(ref.digest) is None:
             self.write_chunk(ref.digest, data)
 
@@ -166,14 +164,14 @@ class Store(Closable):
             for ref, path, offset in rows:
                 with suppress(FileNotFoundError):  # the chunk then remains missing
                     stamp = stamp_of([FileState.of(os.stat(path))])
-                    yield Location(
-                        ref, [Span(os.path.abspath(path), offset, ref.size)], stamp, verified=False
-                    )
+                    span = Span(os.path.abspath(path), offset, ref.size)
+                    yield Location(ref, [span], stamp, verified=False)
 
         self.add_locations(locations())
 
     def add_locations(self, locations: Iterable[Location]) -> None:
-        for batch in _batches(locations):
+        remaining = iter(locations)
+        while batch := list(islice(remaining, BATCH_ROWS)):
             self.index.write(functools.partial(_record_locations, locations=batch))
 
     def known_chunk(self, spans: Sequence[Span], stamp: bytes) -> ChunkRef | None:
@@ -410,9 +408,8 @@ class Store(Closable):
 
     def keep_copies(self, digest: str) -> None:
         """Exempt an entry's chunks from ``release_copies``."""
-        self.index.write(
-            lambda db: db.execute("UPDATE entries SET keeps_copy = 1 WHERE digest = ?", (digest,))
-        )
+        change = "UPDATE entries SET keeps_copy = 1 WHERE digest = ?"
+        self.index.write(lambda db: db.execute(change, (digest,)))
 
     # ------------------------------------------------------------------------ lifetime
     @contextmanager
@@ -438,7 +435,8 @@ class Store(Closable):
         self._set_pinned(digest, True)
         manifest = self.manifest(digest)
         try:
-            self._files.flush(ref.digest for ref in (manifest.chunks if manifest else ()))
+            if manifest is not None:
+                self._files.flush(ref.digest for ref in manifest.chunks)
             self.index.flush()
         except OSError as error:
             raise write_error(self.directory, error) from error
@@ -469,9 +467,9 @@ class Store(Closable):
 
     def shrink(self) -> bool:
         """Evict the older half of the store's copies, to make space for other files. False if it has none."""
-        return self.index.exists() and self.index.write(
-            lambda db: eviction.evict_after_failure(db, self.directory, min_fraction=0.5)
-        )
+        if not self.index.exists():
+            return False
+        return self.index.write(lambda db: eviction.evict_after_failure(db, self.directory, min_fraction=0.5))
 
     def gc(self, *, everything: bool = False, grace_s: float = eviction.GRACE_S) -> GcReport:
         """Remove incomplete content and the leftovers of crashes, and enforce the size limit.
@@ -531,12 +529,6 @@ def match_prefix(text: str, digests: Iterable[str]) -> str | None:
         shown = ", ".join(digest[: len(prefix) + 8] for digest in matches[:5])
         raise ConfigError(f"{len(matches)} digests start with {prefix} ({shown}). Give more digits.")
     return matches[0] if matches else None
-
-
-def _batches(items: Iterable[T]) -> Iterator[list[T]]:
-    iterator = iter(items)
-    while batch := list(islice(iterator, BATCH_ROWS)):
-        yield batch
 
 
 def _record_locations(db: Database, locations: Iterable[Location]) -> None:

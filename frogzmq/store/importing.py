@@ -42,13 +42,11 @@ class _Piece(NamedTuple):
     states: list[FileState]
 
 
-def add_path(  # noqa: PLR0913  the options are keyword-only
+def add_path(
     store: Store,
     path: str | Path,
     *,
-    files: Iterable[str] | None = None,
     copy: bool = False,
-    pack_bytes: int = PACK_BYTES,
     name: str = "",
     label: str = "",
     pin: bool = False,
@@ -58,9 +56,7 @@ def add_path(  # noqa: PLR0913  the options are keyword-only
     """Add a file or directory, and return its manifest. Files that were hashed before are not read again.
 
     Args:
-        files: Add only these paths, which are relative to the directory and use ``/``.
         copy: Store a snapshot. By default the store refers to the files in place.
-        pack_bytes: The average size of a pack. Files of this size or more are not packed.
         name: The name to list it under. Defaults to its path.
         progress: Called with the bytes done and the total.
         warn: Called for each broken link or special file that is skipped.
@@ -73,10 +69,9 @@ def add_path(  # noqa: PLR0913  the options are keyword-only
     if not os.fspath(path):
         raise ConfigError("The path to add is empty. Use '.' for the working directory.")
     path = os.path.expanduser(path)
-    root = os.path.realpath(path)
-    found = scan(Scope(root, None if files is None else list(files)), store.private_dirs, warn)
+    found = scan(Scope(os.path.realpath(path)), store.private_dirs, warn)
     commit = partial(store.commit, name=name or os.path.abspath(path), label=label, pin=pin)
-    return add_scan(store, found, commit, copy=copy, pack_bytes=pack_bytes, progress=progress)[0]
+    return add_scan(store, found, commit, copy=copy, progress=progress)[0]
 
 
 def add_scan(
@@ -90,6 +85,7 @@ def add_scan(
 ) -> tuple[ContentManifest, Scan]:
     """Add what a scan has found, and call ``commit``. The options and errors are those of ``add_path``.
 
+    ``pack_bytes`` is the average size of a pack. Files of this size or more are not packed.
     If a file has changed, the scan is repeated. Returns the manifest, and the scan that it describes.
     """
     changed = root = found.scope.root
@@ -151,10 +147,11 @@ def _add(
     with store.writing(manifest, copy=copy):
         for ref, chunk in index:
             store.ensure_owned(ref, chunk)
-        for ref in data if copy else ():
-            if store.missing([ref], owned=True):
-                store.write_chunk(ref.digest, store.require_chunk(manifest, ref))
-            advance(ref.size)
+        if copy:
+            for ref in data:
+                if store.missing([ref], owned=True):
+                    store.write_chunk(ref.digest, store.require_chunk(manifest, ref))
+                advance(ref.size)
     return manifest
 
 

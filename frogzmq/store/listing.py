@@ -96,7 +96,8 @@ def encode(entries: Iterable[FileEntry]) -> Iterator[bytes]:
     chunk = bytearray(_HEADER)
     for entry in entries:
         path = entry.path.encode("utf-8")
-        kind = _DIRECTORY if entry.is_directory else _EXECUTABLE if entry.executable else _FILE
+        file_kind = _EXECUTABLE if entry.executable else _FILE
+        kind = _DIRECTORY if entry.is_directory else file_kind
         chunk += _RECORD.pack(kind, entry.size, len(path)) + path
         if path_hash(entry.path) < (1 << 32) // _BOUNDARY_ONE_IN or len(chunk) >= _MAX_CHUNK_BYTES:
             yield bytes(chunk)

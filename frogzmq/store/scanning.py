@@ -85,7 +85,7 @@ def inner_target(root: str, path: str) -> str | None:
     if os.path.isabs(target) or is_behind_link or not _contains(root, resolved):
         return None
     candidates = (target, os.path.relpath(resolved, parent).replace(os.sep, "/"))
-    return next((each for each in candidates if listing.is_inner_link(path, each)), None)
+    return next((candidate for candidate in candidates if listing.is_inner_link(path, candidate)), None)
 
 
 class _Scanner:
@@ -127,12 +127,15 @@ class _Scanner:
             if is_private(parent):
                 self._warn(f"Skipped {self._prefix + path}: {_PRIVATE}.")
                 continue
-            if resolved := self._admit(path, (self._prefix + parent,), is_link=is_link):
-                aliases.setdefault(resolved, []).extend([path] if is_link else [])
+            resolved = self._admit(path, (self._prefix + parent,), is_link=is_link)
+            if resolved and is_link:
+                aliases.setdefault(resolved, []).append(path)
             while path in self._sources and parent and parent not in self._sources:
                 self._record(parent, os.stat(self._prefix + parent))
                 parent = parent.rpartition("/")[0]
-        for path in list(self._sources) if any(aliases.values()) else ():
+        if not aliases:
+            return
+        for path in list(self._sources):
             absolute = Path(self._root, path)
             for directory in absolute.parents:
                 for link in aliases.get(str(directory), ()):
@@ -141,7 +144,7 @@ class _Scanner:
                         self._record(alias, absolute.stat())
 
     def _walk(self, directory: str, ancestors: tuple[str, ...]) -> None:
-        """``ancestors`` are the resolved paths of ``directory`` and of the directories that led to it."""
+        """Record a directory's contents. ``ancestors`` are its resolved path and those that led to it."""
         excludes = self._scope.excludes
         with os.scandir(self._prefix + directory) as children:
             for child in children:
@@ -163,7 +166,10 @@ class _Scanner:
         """Record ``path`` or skip it with a warning. Returns the resolved path of a recorded directory."""
         absolute = self._prefix + path
         if is_link and self._scope.keeps_links and (target := inner_target(self._root, path)):
-            self._record_link(path, target)
+            if self._is_usable(path):
+                self._scan.links[path] = target
+                self._path_bytes += len(path) + len(target)
+                self._check_limits()
             return None
         try:
             info = os.stat(absolute)
@@ -209,16 +215,11 @@ class _Scanner:
         else:
             entry = FileEntry(path, info.st_size, bool(info.st_mode & stat.S_IXUSR))
             self._scan.size += entry.size
-            self._chunks += -(-entry.size // CUT_BYTES) if entry.size >= CUT_BYTES else 0
+            if entry.size >= CUT_BYTES:
+                self._chunks += (entry.size + CUT_BYTES - 1) // CUT_BYTES
         self._path_bytes += len(path) + listing.RECORD_BYTES
         self._sources[path] = Source(entry, FileState.of(info), info.st_mode)
         self._check_limits()
-
-    def _record_link(self, path: str, target: str) -> None:
-        if self._is_usable(path):
-            self._scan.links[path] = target
-            self._path_bytes += len(path) + len(target)
-            self._check_limits()
 
     def _check_limits(self) -> None:
         if len(self._sources) + len(self._scan.links) > listing.MAX_ENTRIES:

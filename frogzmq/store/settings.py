@@ -65,19 +65,17 @@ def _own_part(store_dir: Path, state: Path) -> Path:
 
 
 def _was_used_only_by_others(store_dir: Path, state: Path) -> bool:
-    def has_used(each: Path) -> bool:
+    def has_used(machine_state: Path) -> bool:
         with suppress(ConfigError, KeyError, TypeError):
-            return (
-                Path(read_json(each / RECORD_NAME, "record of the store's settings")["directory"])
-                == store_dir
-            )
+            values = read_json(machine_state / RECORD_NAME, "record of the store's settings")
+            return Path(values["directory"]) == store_dir
         return False
 
     return not has_used(state) and any(map(has_used, other_state_dirs(state)))
 
 
 def _claim(store_dir: Path, machine: str) -> None:
-    """Raise ``OSError`` if another machine was first. This needs neither locks nor hard links."""
+    """Claim the directory without locks or hard links. Raise ``OSError`` if another machine was first."""
     claim = store_dir / f".{_OWNER}-{os.urandom(8).hex()}"
     try:
         make_private_dir(claim)

@@ -26,7 +26,7 @@ RESERVE_NAME = "reserve"  # a file in a store, deleted on a full disk where `gc`
 
 
 def measure(path: Path, size: int = TEST_BYTES) -> Disk:
-    """Like ``disk_of``, but report no free space if ``size`` bytes seem free and cannot be written."""
+    """Return the disk of ``path``, with no free space if ``size`` bytes seem free but cannot be written."""
     disk = disk_of(path)
     code = _hidden_limit(path, size)
     return disk._replace(free=0, over_quota=code == errno.EDQUOT) if code else disk

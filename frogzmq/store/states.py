@@ -95,23 +95,6 @@ def from_content(manifest: ContentManifest, index: bytes) -> StateManifest:
     return state
 
 
-def read_state(manifest: ContentManifest, read_chunk: ReadChunk) -> StateManifest:
-    """Like ``from_content``, but read the index with ``read_chunk``.
-
-    Raises:
-        IntegrityError: If a chunk of the index is missing or damaged.
-        WireError: If the content is not a valid state.
-    """
-    return from_content(manifest, b"".join(_read(read_chunk, each, "the index") for each in manifest.index))
-
-
-def _read(read_chunk: ReadChunk, chunk: ChunkRef, owner: str) -> bytes:
-    data = read_chunk(chunk.digest)
-    if data is None or len(data) != chunk.size:
-        raise IntegrityError(f"Chunk {chunk.digest[:12]} of {owner} is missing or damaged.")
-    return data
-
-
 # ------------------------------------------------------------------------------ trees
 def children(tree: Any) -> dict[str, Any]:
     """Return the subtrees of a dict by key, or of a sequence by index. Any other tree has none.
@@ -200,7 +183,10 @@ def write_safetensors(
             file.write(header)
             for name, entry in ordered.items():
                 for chunk in tensor_chunks(entry):
-                    done_bytes += file.write(_read(read_chunk, chunk, name))
+                    data = read_chunk(chunk.digest)
+                    if data is None or len(data) != chunk.size:
+                        raise IntegrityError(f"Chunk {chunk.digest[:12]} of {name} is missing or damaged.")
+                    done_bytes += file.write(data)
                     if progress is not None:
                         progress(done_bytes, total_bytes)
             file.flush()
@@ -219,7 +205,7 @@ def safetensors_chunks(tensors: Mapping[str, TensorEntry]) -> list[ChunkRef]:
 
 
 def _in_file_order(tensors: Mapping[str, TensorEntry]) -> dict[str, TensorEntry]:
-    """With the widest dtypes first, every tensor is aligned without padding, which the format forbids."""
+    """Sort the widest dtypes first. That aligns every tensor without padding, which the format forbids."""
     return dict(sorted(tensors.items(), key=lambda pair: -DTYPES[pair[1].dtype].itemsize))
 
 

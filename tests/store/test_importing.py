@@ -12,10 +12,16 @@ from frogzmq.errors import ConfigError, StoreFull
 from frogzmq.store import importing, listing, spans
 from frogzmq.store.checkout import checkout, list_files
 from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
+from frogzmq.store.importing import add_path, add_scan
+from frogzmq.store.scanning import Scope, scan
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs links, pipes or permission bits")
 FILES = {"big": noise(1_300_000), "empty": b"", "a/one": b"1", "a/b/é": noise(5000), "a.txt": b"text"}
+
+
+def add_only(store, root, files):
+    found = scan(Scope(os.path.realpath(root), files), store.private_dirs, print)
+    return add_scan(store, found, store.commit)[0]
 
 
 @pytest.fixture
@@ -181,7 +187,7 @@ def test_links_arrive_as_content_and_unusable_files_are_reported(tmp_path, store
 def test_a_named_link_exposes_only_named_files(tmp_path, store):
     root = write_tree(tmp_path / "src", {"lib/deep/a.py": b"a", "lib/.env": b"secret", "other": b"x"})
     (root / "alias").symlink_to("lib")
-    digest = add_path(store, root, files=["alias", "lib/deep/a.py"]).digest
+    digest = add_only(store, root, ["alias", "lib/deep/a.py"]).digest
     assert [entry.path for entry in list_files(store, digest)] == ["alias/deep/a.py", "lib/deep/a.py"]
 
 
@@ -193,7 +199,7 @@ def test_the_store_and_the_key_are_never_added(tmp_path):
         with pytest.raises(ConfigError, match="the peer's key"):
             add_path(store, home / "state/keys/secret")
         (home / "link").symlink_to(home / "state")
-        named = add_path(store, home, files=["notes", "state/keys/secret", "link/keys/secret"])
+        named = add_only(store, home, ["notes", "state/keys/secret", "link/keys/secret"])
         assert [entry.path for entry in list_files(store, named.digest)] == ["notes"]
 
 
@@ -202,9 +208,9 @@ def test_bad_paths_are_refused(tmp_path, store, monkeypatch):
     with pytest.raises(ConfigError, match=r"Cannot read .*typo"):
         add_path(store, tmp_path / "typo")
     with pytest.raises(ConfigError, match=r"Cannot read .*typo"):
-        add_path(store, root, files=["typo"])
+        add_only(store, root, ["typo"])
     with pytest.raises(ConfigError, match=r"'\.\.' part"):
-        add_path(store, root, files=["../src/big"])
+        add_only(store, root, ["../src/big"])
     with pytest.raises(ConfigError, match="is empty"):
         add_path(store, "")
     monkeypatch.setattr(listing, "MAX_ENTRIES", 3)

@@ -32,19 +32,19 @@ def test_a_state_survives_the_conversion_to_content():
     assert len(manifest.index) == 2
     assert dict(manifest.data) == {digest: len(chunk.data) for digest, chunk in content.chunks.items()}
     received = parse_manifest(chunks[manifest.digest], chunks.__getitem__)
-    assert states.read_state(received, chunks.get) == content.manifest
+    index = b"".join(chunks[ref.digest] for ref in received.index)
+    assert states.from_content(received, index) == content.manifest
 
 
 def test_content_that_is_not_a_consistent_state_is_refused():
     manifest, chunks = states.to_content(Content.copy_of(Position(), {"a": torch.ones(3)}).manifest)
+    index = chunks[manifest.index[0].digest]
     with pytest.raises(WireError, match="does not list"):
-        states.read_state(build_manifest("state", manifest.index, [])[0], chunks.get)
+        states.from_content(build_manifest("state", manifest.index, [])[0], index)
     with pytest.raises(WireError, match="is a file"):
-        states.read_state(build_manifest("file", manifest.index, manifest.data)[0], chunks.get)
+        states.from_content(build_manifest("file", manifest.index, manifest.data)[0], index)
     with pytest.raises(WireError, match="malformed"):
         states.from_content(manifest, b"{}")
-    with pytest.raises(IntegrityError, match="missing or damaged"):
-        states.read_state(manifest, {}.get)
 
 
 def test_the_safetensors_library_reads_an_export(tmp_path):
