@@ -20,6 +20,7 @@ _TORCH_LIBRARY = re.compile(
 
 
 def for_this_machine(wanted: Requirements) -> Requirements:
+    """Check the Python version, and drop the requirements whose markers do not hold here."""
     version = platform.python_version().rstrip("+")
     if not wanted.python.contains(version, prereleases=True):
         raise ConfigError(
@@ -36,13 +37,13 @@ def for_this_machine(wanted: Requirements) -> Requirements:
 def adapt(wanted: Requirements, base: Installed) -> tuple[Requirements, list[str]]:
     """Return the requirements without the protected packages, and warnings about those that differ."""
     warnings = _mismatches(wanted.source, [*wanted.dependencies, *wanted.constraints], base)
-    editables = [each for each in wanted.editables if each.name not in base.protected]
+    editables = [project for project in wanted.editables if project.name not in base.protected]
     warnings += [
-        f"Warning: The job uses the worker's own {each.name}, and not the one in {each.directory}/."
-        for each in wanted.editables
-        if each.name in base.protected and each.name != "frogzmq"
+        f"Warning: The job uses the worker's own {project.name}, and not the one in {project.directory}/."
+        for project in wanted.editables
+        if project.name in base.protected and project.name != "frogzmq"
     ]
-    given = {*base.protected, *(each.name for each in editables if each.name)}
+    given = {*base.protected, *(project.name for project in editables if project.name)}
     dependencies = _without_protected(_fit_to_torch(wanted.dependencies, base), base)
     remaining = dataclasses.replace(
         wanted,
@@ -56,11 +57,7 @@ def adapt(wanted: Requirements, base: Installed) -> tuple[Requirements, list[str
 
 def warnings_about(added: Package, base: Installed) -> list[str]:
     """Return the ways in which a newly installed package may not fit the protected ones."""
-    return _mismatches(_describe(added), added.dependencies(), base) + _other_build(added, base)
-
-
-def _describe(package: Package) -> str:
-    return f"{package.name} {package.version}"
+    return _mismatches(str(added), added.dependencies(), base) + _accelerator_mismatch(added, base)
 
 
 def _fit_to_torch(dependencies: Sequence[Dependency], base: Installed) -> list[Dependency]:
@@ -68,16 +65,18 @@ def _fit_to_torch(dependencies: Sequence[Dependency], base: Installed) -> list[D
 
     Its CUDA libraries would shadow the worker's, and its torchvision would not load with another torch.
     """
-    torch, named = base.get("torch"), [item for item in dependencies if item.name == "torch"]
-    if torch is not None:  # the index of the author's torch has builds for the author's accelerator
-        dependencies = [
-            item._replace(source={}) if item.name in TORCH_COMPANIONS and item.is_from_index else item
-            for item in dependencies
-        ]
-    if torch is None or not named:
+    torch = base.get("torch")
+    if torch is None:
         return list(dependencies)
+    dependencies = [  # the index of the author's torch has builds for the author's accelerator
+        item._replace(source={}) if item.name in TORCH_COMPANIONS and item.is_from_index else item
+        for item in dependencies
+    ]
+    torch_requirements = [item for item in dependencies if item.name == "torch"]
+    if not torch_requirements:
+        return dependencies
     kept = [item for item in dependencies if not (item.is_pinned and _TORCH_LIBRARY.fullmatch(item.name))]
-    if all(map(torch.satisfies, named)):
+    if all(map(torch.satisfies, torch_requirements)):
         return kept
     return [
         item._replace(specifier=SpecifierSet(), hashes=()) if item.name in TORCH_COMPANIONS else item
@@ -85,7 +84,7 @@ def _fit_to_torch(dependencies: Sequence[Dependency], base: Installed) -> list[D
     ]
 
 
-def _other_build(package: Package, base: Installed) -> list[str]:
+def _accelerator_mismatch(package: Package, base: Installed) -> list[str]:
     """Warn if a compiled extension of torch may be for another accelerator, as the +cu128 label tells."""
     torch = base.get("torch")
     if not (torch and torch.version and package.version and pins_torch(package)):
@@ -93,8 +92,8 @@ def _other_build(package: Package, base: Installed) -> list[str]:
     if torch.version.local == package.version.local:
         return []
     return [
-        f"Warning: {_describe(package)} may not be built for the worker's {_describe(torch)}. If it fails to "
-        f"load, install {package.name} in the worker's environment, from the same index as torch."
+        f"Warning: {package} may not be built for the worker's {torch}. If it fails to load, install "
+        f"{package.name} in the worker's environment, from the same index as torch."
     ]
 
 
@@ -116,7 +115,7 @@ def _without_protected(dependencies: Sequence[Dependency], base: Installed) -> l
 
 def _mismatches(origin: str, dependencies: Sequence[Dependency], base: Installed) -> list[str]:
     return [
-        f"Warning: {origin} requires {item}, but the job uses the worker's own {_describe(package)}."
+        f"Warning: {origin} requires {item}, but the job uses the worker's own {package}."
         for item in dependencies
         if (package := base.protected.get(item.name)) and not package.satisfies(item)
     ]

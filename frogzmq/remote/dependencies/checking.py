@@ -67,12 +67,14 @@ def check_dependencies(
         ConfigError: If a declaration is invalid, or refers to a path that the workers cannot have.
     """
     installed = installed or Installed.of_this_process()
-    direct = [each for each in installed.packages.values() if each.origin.url or editables.is_legacy(each)]
+    packages = installed.packages.values()
+    direct = [package for package in packages if package.origin.url or editables.is_legacy(package)]
+    from_url = [package for package in direct if package.origin.url]
     local = LocalEnvironment(
         root=root.as_uri(),
         editables=list(_editables(direct, root, is_shipped, report)),
-        names={reader.as_url_path(each.origin.url): each.name for each in direct if each.origin.url},
-        versions={each.name: str(each.version) for each in direct if _is_from_conda(each)},
+        names={reader.as_url_path(package.origin.url): package.name for package in from_url},
+        versions={package.name: str(package.version) for package in direct if _is_from_conda(package)},
     )
     wanted = reader.read(root, script, local)
     settings = wanted.settings_file
@@ -83,7 +85,11 @@ def check_dependencies(
         )
     _report_unread(root, reader.search_path(root, script), wanted, report)
     for file in dict.fromkeys(path for path in wanted.files if path.name == "pyproject.toml"):
-        _report_unread_settings(file, root, report)
+        document, name = syntax.pyproject(file.parent), file.relative_to(root).as_posix()
+        for tool, key, remedy in _UNREAD_SETTINGS:
+            with suppress(ValueError):
+                if syntax.table(document, "tool", tool).get(key):
+                    report(f"warning: tool.{tool}.{key} in {name} is not read. {remedy}.")
     needed = _needed_part(local, wanted)
     return Needs(wanted, None if needed == LocalEnvironment() else needed)
 
@@ -93,7 +99,7 @@ def _is_from_conda(package: Package) -> bool:
 
 
 def _needed_part(local: LocalEnvironment, wanted: Requirements) -> LocalEnvironment:
-    """Leave out what the job's files do not refer to. It is private, and an order has a limited size."""
+    """Keep what the job's files refer to. The rest is private, and a start instruction's size is limited."""
     used = wanted.local_references
     return LocalEnvironment(
         root=local.root if local.root in used else "",
@@ -116,9 +122,10 @@ def _editables(
                 f"warning: {package.name} is installed from {directory}, but only the working directory is "
                 f"shipped. If the script imports it, run the command in {shlex.quote(str(directory))}."
             )
-        elif directory.is_relative_to(root) and is_shipped(
-            relative := directory.relative_to(root).as_posix()
-        ):
+        if not directory.is_relative_to(root):
+            continue
+        relative = directory.relative_to(root).as_posix()
+        if is_shipped(relative):
             project = editables.read_installed(package, directory, root)
             if project and all(map(is_shipped, project.paths)):
                 yield project
@@ -150,14 +157,6 @@ def _report_unread(
             report(
                 f"warning: {subject}, so the job has only the worker's packages. To install them, {remedy}."
             )
-
-
-def _report_unread_settings(file: Path, root: Path, report: Callable[[str], None]) -> None:
-    document, name = syntax.pyproject(file.parent), file.relative_to(root).as_posix()
-    for tool, key, remedy in _UNREAD_SETTINGS:
-        with suppress(ValueError):
-            if syntax.table(document, "tool", tool).get(key):
-                report(f"warning: tool.{tool}.{key} in {name} is not read. {remedy}.")
 
 
 def _file_names(directory: Path) -> list[str]:

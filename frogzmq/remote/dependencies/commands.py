@@ -14,7 +14,7 @@ from frogzmq.remote.dependencies.requirements import Requirements
 
 
 def own_modules(command: str, wanted: Requirements) -> list[tuple[str, str]]:
-    """If a shipped project defines ``command``, return its module with each directory that may contain it."""
+    """Return the module of a shipped project's ``command``, with each directory that may contain it."""
     for project in wanted.editables:
         if match := re.search(rf"(?m)^{re.escape(command)}\s*=\s*([\w.]+)", project.entry_points):
             return [(match[1], directory) for directory in project.paths or ["."]]

@@ -36,6 +36,9 @@ class Package:
         self.name = name
         self.path = path
 
+    def __str__(self) -> str:
+        return f"{self.name} {self.version}"
+
     @cached_property
     def _headers(self) -> list[tuple[str, str]]:
         """The fields that matter here. ``importlib.metadata`` would also parse the long description."""
@@ -64,11 +67,11 @@ class Package:
         return Origin()
 
     def top_level_files(self) -> list[str]:
-        """The names of the package's files and directories in ``site-packages``."""
+        """Return the names of the package's files and directories in ``site-packages``."""
         return sorted(set(re.findall(r"(?m)^\w[^/\\,\n]*", self.read("RECORD"))))
 
     def commands(self) -> dict[str, str]:
-        """The functions of the package's console scripts, by name."""
+        """Return the functions of the package's console scripts, by name."""
         with suppress(TypeError, ValueError):  # the metadata may be damaged
             scripts = PathDistribution(self.path).entry_points.select(group="console_scripts")
             return {script.name: script.value for script in scripts if ":" in script.value}
@@ -79,14 +82,10 @@ class Package:
 
     @cached_property
     def version(self) -> Version | None:
-        """None if the metadata is damaged, in which case the package counts as not installed."""
+        """The version, or None if the metadata is damaged. The package then counts as not installed."""
         with suppress(ValueError, IndexError):
             return Version(self.values("Version")[0])
         return None
-
-    @property
-    def extras(self) -> list[str]:
-        return self.values("Provides-Extra")
 
     @cached_property
     def requirements(self) -> list[Requirement]:
@@ -97,7 +96,7 @@ class Package:
         return parsed
 
     def dependencies(self, extra: str = "") -> list[Dependency]:
-        """The main dependencies on this machine, or those that ``extra`` adds."""
+        """Return the main dependencies on this machine, or those that ``extra`` adds."""
         declared = map(Dependency.of, self.requirements)
         applying = [item for item in declared if item.applies(extra) and not (extra and item.applies())]
         return [item._replace(markers=(), location="") for item in applying]
@@ -125,7 +124,7 @@ class Installed:
         return cls([path for path in directories if _is_site_directory(path)])
 
     def fingerprint(self) -> list[str]:
-        """Values that change if a package is installed, removed or replaced. Reads no file."""
+        """Return values that change if a package is installed, removed or replaced. Reads no file."""
         values = [sys.executable, sys.version, *map(os.fspath, self.directories)]
         for package in self.packages.values():
             with suppress(OSError):
@@ -146,7 +145,7 @@ class Installed:
         return {name: package for name in sorted(names) if (package := self.get(name))}
 
     def _pinned_by(self, torch: Package) -> set[str]:
-        """The libraries of torch's build, such as CUDA's. A metapackage may pin them through its extras."""
+        """Return the libraries of torch's build, such as CUDA's. A metapackage's extras may pin them."""
         seen: set[tuple[str, str]] = set()
         pending = torch.dependencies()
         while pending:
@@ -166,18 +165,19 @@ class Installed:
         pending = list(wanted.dependencies)
         while pending:
             item = pending.pop()
-            overrides = [each for each in wanted.overrides if each.name == item.name]
-            limits = [each for each in overrides if each.applies()] if overrides else [item]
+            overrides = [limit for limit in wanted.overrides if limit.name == item.name]
+            limits = [limit for limit in overrides if limit.applies()] if overrides else [item]
             if item.name in provided or not limits:
                 continue
             package = self.get(item.name)
             if package is None:
                 return False
             is_protected = item.name in self.protected
-            limits += [each for each in wanted.constraints if each.name == item.name]
+            limits += [limit for limit in wanted.constraints if limit.name == item.name]
             if not is_protected and not all(map(package.satisfies, limits)):
                 return False
-            for extra in item.extras if is_protected else ("", *item.extras):
+            extras = item.extras if is_protected else {"", *item.extras}  # "" is the main dependencies
+            for extra in extras:
                 if (item.name, extra) not in seen:
                     seen.add((item.name, extra))
                     pending += package.dependencies(extra)

@@ -37,7 +37,7 @@ from frogzmq.wire.launch import EditableProject
 POLL_INTERVAL_S = 0.05
 MAX_QUOTED_CHARS = 4000
 _PLACEHOLDER_MARK = "FROGZMQ_PLACEHOLDER"
-_BUILD_PRODUCTS = (".py", ".so", ".pyd", ".dylib", ".dll")
+_CODE_SUFFIXES = (".py", ".so", ".pyd", ".dylib", ".dll")
 
 
 class Canceled(FrogError):
@@ -89,7 +89,7 @@ class Installation:
             env = {**self.env, **pip_settings.from_files(wanted, self.env, self.log)}
             self.env = env | pip_settings.certificates(env, self._scratch / "certificates.pem")
             added = self._install(wanted)
-            self.log(f"Installed {', '.join(f'{each.name} {each.version}' for each in added) or 'nothing'}.")
+            self.log(f"Installed {', '.join(map(str, added)) or 'nothing'}.")
             projects += self._detach_copies(wanted, added)
         self._install_metadata(wanted.editables, self.root)
         self._install_worker_commands()
@@ -98,10 +98,12 @@ class Installation:
         return added
 
     def _install_metadata(self, projects: list[EditableProject], root: Path) -> None:
-        named = {each.name: each for each in projects if each.name}
-        if wheels := [editables.write_wheel(each, root, self._scratch).name for each in named.values()]:
+        named = {project.name: project for project in projects if project.name}
+        wheels = [editables.write_wheel(project, root, self._scratch).name for project in named.values()]
+        if wheels:
             options = ["--no-config", "--no-index", "--no-deps", "--no-cache"]
-            succeeded, output = self._run_uv([*options, *wheels], uv_command.without_settings(self.env))
+            env = {name: value for name, value in self.env.items() if not name.startswith("UV_")}
+            succeeded, output = self._run_uv([*options, *wheels], env)
             if not succeeded:
                 self.warnings.append(
                     f"Warning: The job may lack the metadata and console scripts of {', '.join(named)}. "
@@ -123,10 +125,10 @@ class Installation:
             remove_tree(self._site / "frogzmq_worker-0.dist-info")
 
     def _install(self, wanted: Requirements) -> list[Package]:
-        provided = {each.name: each.version for each in wanted.editables if each.name}
+        provided = {project.name: project.version for project in wanted.editables if project.name}
         for name in self.base.packages.keys() - provided.keys():
             if package := self.base.get(name):
-                _write_placeholder(self._site, name, str(package.version), _links(package, self.base))
+                _write_placeholder(self._site, name, str(package.version), _requires(package, self.base))
         for name, version in provided.items():
             _write_placeholder(self._site, name, version, [])
         # The protected packages must keep working, so their own dependencies stay within their limits.
@@ -151,10 +153,9 @@ class Installation:
         sourced = [item for item in wanted.overrides if item.source and item.applies()]
         if not sourced:
             return wanted
-        alone = uv_command.arguments(
-            replace(wanted, dependencies=sourced, overrides=[]), self.env, self._scratch
-        )
-        self._check(*self._run_uv([*alone, "--no-deps"], uv_command.variables(wanted, self.env)))
+        only_overrides = replace(wanted, dependencies=sourced, overrides=[])
+        arguments = uv_command.arguments(only_overrides, self.env, self._scratch)
+        self._check(*self._run_uv([*arguments, "--no-deps"], uv_command.variables(wanted, self.env)))
         installed = Installed([self._site]).packages
         pins = [
             item._replace(specifier=SpecifierSet(f"=={installed[item.name].version}")) for item in sourced
@@ -162,16 +163,16 @@ class Installation:
         return replace(wanted, overrides=[item for item in wanted.overrides if item not in sourced] + pins)
 
     def _resolve(self, wanted: Requirements, pins: dict[str, str]) -> None:
-        """Run uv. If there is no solution, relax the requirements that may be relaxed and that uv blames."""
+        """Run uv. If there is no solution, relax the conflicting requirements where that is allowed."""
         file = write_lines(self._scratch / "pins.txt", (f"{name}=={pin}" for name, pin in pins.items()))
         # Constraints make uv choose versions that fit the worker's torch. If none does, overrides apply.
         mode = "--constraint"
         while True:
             arguments = [*uv_command.arguments(wanted, self.env, self._scratch), f"{mode}={file}"]
             succeeded, output = self._run_uv(arguments, uv_command.variables(wanted, self.env))
-            blamed = set(re.findall(r"\w[\w-]*", output) if "No solution found" in output else ())
-            conda = [item for item in wanted.dependencies if item.is_from_conda and item.name in blamed]
-            if not succeeded and mode == "--constraint" and blamed & pins.keys():
+            conflicting = set(re.findall(r"\w[\w-]*", output) if "No solution found" in output else ())
+            conda = [item for item in wanted.dependencies if item.is_from_conda and item.name in conflicting]
+            if not succeeded and mode == "--constraint" and conflicting & pins.keys():
                 mode = "--override"
             elif not succeeded and conda:
                 wanted, mode = self._relax(wanted, conda, output), "--constraint"
@@ -181,10 +182,10 @@ class Installation:
             else:
                 return self._check(succeeded, output)
 
-    def _relax(self, wanted: Requirements, blamed: list[Dependency], output: str) -> Requirements:
+    def _relax(self, wanted: Requirements, conflicting: list[Dependency], output: str) -> Requirements:
         """Drop the version of a conda package, or else the package. Some exist only in conda."""
-        item = min(blamed, key=lambda each: (not each.specifier, output.find(each.name)))
-        others = [each for each in wanted.dependencies if each is not item]
+        item = min(conflicting, key=lambda other: (not other.specifier, output.find(other.name)))
+        others = [other for other in wanted.dependencies if other is not item]
         outcome = "so another version is tried" if item.specifier else "so the job runs without it"
         self.warnings.append(
             f"Warning: The conda package {item} cannot be installed from an index, {outcome}."
@@ -230,7 +231,7 @@ class Installation:
             if copy is None or not copy.is_relative_to(copies):
                 continue
             project = editables.read_installed(package, copy, copies)
-            if project is None or _has_products(copy, self.root / project.directory):
+            if project is None or _has_build_outputs(copy, self.root / project.directory):
                 needs_copies = True
                 sources.add(copy.relative_to(copies))
                 continue
@@ -247,10 +248,10 @@ class Installation:
     def _link(self, projects: list[EditableProject]) -> None:
         """Make the worker's packages and the job's projects importable."""
         hidden = []
-        for package in filter(None, (self.base.get(each.name) for each in projects)):
+        for package in filter(None, (self.base.get(project.name) for project in projects)):
             hidden += [name.removesuffix(".py") for name in package.top_level_files()]
-        paths = list(dict.fromkeys(path for each in projects for path in each.paths))
-        modules = {name: path for each in projects for name, path in each.modules.items()}
+        paths = list(dict.fromkeys(path for project in projects for path in project.paths))
+        modules = {name: path for project in projects for name, path in project.modules.items()}
         values = (list(map(os.fspath, self.base.directories)), paths, modules, hidden)
         shutil.copyfile(startup.__file__, self._site / "_frogzmq_job.py")
         write_lines(
@@ -295,31 +296,30 @@ def _find_uv() -> str:
         ) from None
 
 
-def _has_products(copy: Path, source: Path) -> bool:
+def _has_build_outputs(copy: Path, source: Path) -> bool:
     """Whether a build has added or changed code in its copy of ``source``."""
     for path in copy.rglob("*"):
         relative = path.relative_to(copy)
-        if path.suffix not in _BUILD_PRODUCTS or relative.parts[0] in ("build", ".eggs") or path.is_dir():
+        if path.suffix not in _CODE_SUFFIXES or relative.parts[0] in ("build", ".eggs") or path.is_dir():
             continue
         if not (source / relative).is_file() or not filecmp.cmp(path, source / relative, shallow=False):
             return True
     return False
 
 
-def _links(package: Package, base: Installed) -> list[str]:
-    """The metadata about a package's dependencies. A protected package lists only those of its extras."""
-    lines = [f"Provides-Extra: {extra}" for extra in package.extras]
+def _requires(package: Package, base: Installed) -> list[str]:
+    """Return the metadata of a package's dependencies. A protected one lists only those of its extras."""
+    lines = [f"Provides-Extra: {extra}" for extra in package.values("Provides-Extra")]
     is_protected = package.name in base.protected
-    kept = [each for each in package.requirements if not (is_protected and Dependency.of(each).applies())]
-    return lines + [f"Requires-Dist: {each}" for each in kept]
+    kept = [item for item in package.requirements if not (is_protected and Dependency.of(item).applies())]
+    return lines + [f"Requires-Dist: {item}" for item in kept]
 
 
 def _write_placeholder(site: Path, name: str, version: str, lines: list[str]) -> None:
     directory = site / f"{name.replace('-', '_')}-{version}.dist-info"
     directory.mkdir()
-    write_lines(
-        directory / "METADATA", ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *lines]
-    )
+    header = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+    write_lines(directory / "METADATA", header + lines)
     write_lines(directory / _PLACEHOLDER_MARK, [])
     files = ("METADATA", _PLACEHOLDER_MARK, "RECORD")
     write_lines(directory / "RECORD", (f"{directory.name}/{file},," for file in files))

@@ -33,30 +33,31 @@ def report_local_indexes(
     """Warn about the indexes that a job lacks. ``env`` is this machine's, and ``sent`` the job's."""
     if not wanted.dependencies:
         return
-    known = set(map(_identity, _job_indexes(wanted, sent)))
+    known = set(map(_normalize_url, _job_indexes(wanted, sent)))
     for place, urls in _local_indexes(root, wanted, env):
-        missing = [url for url in urls if _identity(url) not in known]
+        missing = [url for url in urls if _normalize_url(url) not in known]
         if not missing:
             continue
-        known.update(map(_identity, missing))
+        known.update(map(_normalize_url, missing))
         hosts = ", ".join(filter(None, dict.fromkeys(map(_host, missing))))
-        is_pips = wanted.source.endswith("requirements.txt")
-        remedy = f"add {'--extra-index-url' if is_pips else '[[tool.uv.index]]'} to {wanted.source}"
+        index = f"a package index on {hosts}" if hosts else "a package index"
+        setting = "--extra-index-url" if wanted.source.endswith("requirements.txt") else "[[tool.uv.index]]"
+        remedy = f"add {setting} to {wanted.source}"
         report(
-            f"warning: {place} names a package index{f' on {hosts}' * bool(hosts)} that the project does "
+            f"warning: {place} names {index} that the project does "
             "not. Unless the workers have this setting too, they look its packages up in the default index, "
             f"where they may be unrelated. If the job needs it, {remedy}, or add --env "
             f"{place if place in _VARIABLES else 'PIP_EXTRA_INDEX_URL=URL'}."
         )
 
 
-def _identity(url: str) -> str:
-    """Leave out the credentials, and the name that uv allows before a URL."""
+def _normalize_url(url: str) -> str:
+    """Return an index's URL without credentials, and without the name that uv allows before it."""
     return re.sub(r"^[\w.-]+=|(?<=://).*@", "", url).rstrip("/")
 
 
 def _host(url: str) -> str:
-    """Return the only part that can be shown, because some indexes have a token in the path."""
+    """Return a URL's host. The rest must not be shown, because some indexes have a token in the path."""
     with suppress(ValueError):
         parts = urlsplit(re.sub(r"^[\w.-]+=", "", url))
         if "@" not in parts.path + parts.query + parts.fragment:  # or else a password was not escaped
@@ -86,8 +87,8 @@ def _local_indexes(
             yield os.fspath(path), " ".join(values).split()
     for path in _uv_files(root, wanted, env):
         with suppress(ConfigError, ValueError):
-            indexes = [each for each in _indexes_in(_uv_settings(path)) if not each.get("default")]
-            urls = [str(each["url"]) for each in indexes if "url" in each and not each.get("explicit")]
+            indexes = [index for index in _indexes_in(_uv_settings(path)) if not index.get("default")]
+            urls = [str(index["url"]) for index in indexes if "url" in index and not index.get("explicit")]
             yield os.fspath(path), urls
 
 
@@ -112,7 +113,7 @@ def _indexes_in(settings: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _config_directories(env: Mapping[str, str]) -> list[Path]:
-    """The user's and the system's. Those of other operating systems do not exist."""
+    """Return the user's and the system's configuration directories, for all operating systems."""
     home = Path(home_dir(env))
     paths = [env.get("XDG_CONFIG_HOME") or home / ".config", home / "Library/Application Support"]
     paths += [env.get("APPDATA", ""), env.get("PROGRAMDATA", ""), *SYSTEM_DIRECTORIES]
@@ -138,7 +139,8 @@ def _uv_files(root: Path, wanted: Requirements, env: Mapping[str, str]) -> Itera
     for path in (parent / name for parent in root.parents for name in ("uv.toml", "pyproject.toml")):
         with suppress(ConfigError, ValueError):
             if settings := _uv_settings(path):  # uv reads the nearest settings, or those of the workspace
-                yield from [path] * (wanted.settings_file is None or "workspace" in settings)
+                if wanted.settings_file is None or "workspace" in settings:
+                    yield path
                 return
 
 

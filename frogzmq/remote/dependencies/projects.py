@@ -45,9 +45,11 @@ def _backend(document: dict[str, Any]) -> str:
 
 def needs_build(directory: Path, document: dict[str, Any]) -> bool:
     """Whether a project may have compiled code, or has dependencies that only its build backend knows."""
-    if "project" not in document or (directory / "setup.py").is_file():
-        if not document and not (directory / "setup.py").is_file():
-            raise ValueError("The file does not exist, so the directory is not an installable project")
+    if (directory / "setup.py").is_file():
+        return True
+    if not document:
+        raise ValueError("The file does not exist, so the directory is not an installable project")
+    if "project" not in document:
         return True
     dynamic = strings(table(document, "project"), "dynamic")
     return "dependencies" in dynamic or _backend(document).startswith(_NATIVE_BACKENDS)
@@ -98,7 +100,8 @@ def requirement_fields(directory: Path) -> list[str]:
             extra = canonicalize_name(key, validate=True)
             lines.append(f"Provides-Extra: {extra}")
             for item in map(Requirement, strings(extras, key)):
-                item.marker = Marker(f"({item.marker}) and " * bool(item.marker) + f"extra == '{extra}'")
+                condition = f"extra == '{extra}'"
+                item.marker = Marker(f"({item.marker}) and {condition}" if item.marker else condition)
                 lines.append(f"Requires-Dist: {item}")
         return lines
     return []

@@ -35,7 +35,7 @@ UV_SETTINGS = (
     *("extra-build-dependencies", "extra-build-variables"),
 )
 _CONDA_BUILD_DIR = re.compile(r"_\d{9,}/work(/|$)|/(croot|conda-bld|feedstock_root)/")
-_WORKERS_OWN = ("frogzmq", "torch", *TORCH_COMPANIONS)
+_PREINSTALLED = ("frogzmq", "torch", *TORCH_COMPANIONS)
 
 
 def search_path(root: Path, script: Path | None) -> list[Path]:
@@ -71,16 +71,16 @@ def _reporting(place: str) -> Iterator[None]:
 
 
 class _Reader:
-    """Collects ``result``."""
+    """Reads the files of one job, and collects their requirements in ``result``."""
 
     def __init__(self, root: Path, directories: list[Path], local: LocalEnvironment) -> None:
         self.result = Requirements()
         self._root = root
         self._directories = directories
         self._local = local
-        self._installed = {root / each.directory: each for each in local.editables}
-        self._own = {projects.name_of(path): path for path in reversed(directories)}
-        self._own |= {each.name: path for path, each in self._installed.items()}
+        self._installed = {root / project.directory: project for project in local.editables}
+        self._local_projects = {projects.name_of(path): path for path in reversed(directories)}
+        self._local_projects |= {project.name: path for path, project in self._installed.items()}
         self._seen: set[object] = set()  # files and extras may include each other
 
     def _relative(self, path: Path) -> str:
@@ -156,21 +156,21 @@ class _Reader:
             item = syntax.parse_location(value) if option else syntax.parse_requirement(value)
             if constraints and not option:
                 self.result.constraints.append(self._locate(item, base))
-            elif item.name in self._own and item.name not in ("", "frogzmq"):
-                self._read_project(item._replace(location=self._own[item.name], is_editable=True))
+            elif item.name in self._local_projects and item.name not in ("", "frogzmq"):
+                self._read_project(item._replace(location=self._local_projects[item.name], is_editable=True))
             elif str(item) != "pkg-resources==0.0.0":  # in Debian's virtual environments, but in no index
-                for each in self._with_sources(item, self._index_sources):
-                    self._add(each._replace(is_editable=bool(option)), base)
+                for sourced in self._with_sources(item, self._index_sources):
+                    self._add(sourced._replace(is_editable=bool(option)), base)
 
     @cached_property
     def _index_sources(self) -> list[tuple[Path, dict[str, Any]]]:
-        """``uv export`` omits indexes, so those in ``[tool.uv.sources]`` apply to requirements files too."""
+        """The indexes in ``[tool.uv.sources]``. ``uv export`` omits them from requirements files."""
         file = self.result.settings_file
         if file is None:
             return []
         uv = table(pyproject(file.parent), "tool", "uv")
         sources = table(uv, "sources")
-        uv["sources"] = {key: [each for each in tables(sources, key) if "index" in each] for key in sources}
+        uv["sources"] = {key: [item for item in tables(sources, key) if "index" in item] for key in sources}
         return [(file.parent, {"tool": {"uv": uv}})]
 
     # ---------------------------------------------------------------------------------------- uv's files
@@ -210,7 +210,7 @@ class _Reader:
         for line in strings(uv, "override-dependencies"):
             item = self._locate(syntax.parse_requirement(line), base)
             with_sources = self._with_sources(item, [(base, {"tool": {"uv": uv}})])
-            result.overrides += [each for each in with_sources if not each.directory]
+            result.overrides += [override for override in with_sources if not override.directory]
         excluded = [name for name in uv.get("exclude-dependencies", []) if isinstance(name, str)]
         result.overrides += [syntax.parse_requirement(f"{name}; os_name == 'none'") for name in excluded]
 
@@ -245,9 +245,8 @@ class _Reader:
                 if "group" in source or canonicalize_name(source.get("extra", extra)) != extra:
                     continue
                 markers = (Marker(str(source["marker"])),) if "marker" in source else ()
-                yield self._from_source(item, source, base, documents)._replace(
-                    markers=item.markers + markers
-                )
+                sourced = self._from_source(item, source, base, documents)
+                yield sourced._replace(markers=item.markers + markers)
                 if not markers:
                     return
                 item = item._replace(unless=item.unless + markers)
@@ -262,9 +261,10 @@ class _Reader:
             path = self._path(str(source["path"]), base)
             return item._replace(location=path, is_editable=bool(source.get("editable")))
         for directory, document in documents:
-            for member in projects.workspace_members(directory, document) if "workspace" in source else []:
-                if projects.name_of(member) == item.name:
-                    return item._replace(location=member, is_editable=True)
+            if "workspace" in source:
+                for member in projects.workspace_members(directory, document):
+                    if projects.name_of(member) == item.name:
+                        return item._replace(location=member, is_editable=True)
             for index in tables(table(document, "tool", "uv"), "index"):
                 if "index" in source and index.get("name") == source["index"]:
                     self._add_index(index | {"explicit": True, "default": False}, directory)
@@ -316,7 +316,8 @@ class _Reader:
 
     def _is_listed(self, directory: Path) -> bool:
         is_built = any(item.location == directory for item in self.result.dependencies)
-        return is_built or any(self._root / each.directory == directory for each in self.result.editables)
+        editable = [self._root / project.directory for project in self.result.editables]
+        return is_built or directory in editable
 
     def _import_unlisted(self, directory: Path) -> None:
         """Make a ``src`` layout importable, although the requirements do not list its project."""
@@ -331,7 +332,8 @@ class _Reader:
         self.result.editables.append(described.model_copy(update={"paths": list(dict.fromkeys(paths))}))
 
     def add_unlisted_editables(self) -> None:
-        self.result.editables += [each for path, each in self._installed.items() if not self._is_listed(path)]
+        unlisted = [project for path, project in self._installed.items() if not self._is_listed(path)]
+        self.result.editables += unlisted
 
     # --------------------------------------------------------------------------------------- local paths
     def _add(self, item: Dependency, base: Path) -> None:
@@ -357,7 +359,7 @@ class _Reader:
                 version = self._local.versions.get(name)
                 specifier = SpecifierSet(f"=={version}" if version else "")
                 return item._replace(name=name, location="", specifier=specifier, is_from_conda=True)
-            if name in _WORKERS_OWN and _is_absolute(text):
+            if name in _PREINSTALLED and _is_absolute(text):
                 return item._replace(name=name, location="", hashes=())
         return item._replace(location=self._path(text, base, self._root))
 

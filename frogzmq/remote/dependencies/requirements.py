@@ -81,6 +81,6 @@ class Requirements:
     local_references: set[str] = field(default_factory=set)  # the entries of ``LocalEnvironment`` in use
 
     def local_paths(self) -> list[Path]:
-        """The files and directories that an installation needs, and that therefore have to be shipped."""
+        """Return the files and directories that an installation needs, which have to be shipped."""
         packages = [item.location for item in self.dependencies if isinstance(item.location, Path)]
         return [*self.files, *self.local_indexes, *packages]

@@ -35,7 +35,7 @@ _UV_OPTIONS = {
 
 def arguments(wanted: Requirements, env: Mapping[str, str], scratch: Path) -> list[str]:
     """Return the arguments of ``uv pip install``, which runs in ``scratch`` because it splits some paths."""
-    lines = (f"-e {_editable(item)}" if item.is_editable else _line(item) for item in wanted.dependencies)
+    lines = (_line(item) for item in wanted.dependencies)
     result = [
         f"--requirement={write_lines(scratch / 'requirements.txt', lines)}",
         f"--constraint={write_lines(scratch / 'constraints.txt', map(str, wanted.constraints))}",
@@ -54,11 +54,9 @@ def arguments(wanted: Requirements, env: Mapping[str, str], scratch: Path) -> li
 
 
 def _line(item: Dependency) -> str:
+    if item.is_editable:
+        return f"-e {item._replace(name='')}"
     return " --hash=".join([str(item), *item.hashes])
-
-
-def _editable(item: Dependency) -> str:
-    return str(item._replace(name=""))
 
 
 def _settings(settings: dict[str, Any], env: Mapping[str, str], path: Path) -> list[str]:
@@ -79,10 +77,10 @@ def _index_options(wanted: Requirements, env: Mapping[str, str]) -> list[str]:
     # An option replaces uv's variable, but it adds to pip's.
     links = [*env.get("PIP_FIND_LINKS", "").split(), *filter(None, env.get("UV_FIND_LINKS", "").split(","))]
     options += [f"--find-links={link}" for link in links]
-    options += [
-        f"--extra-index-url={url}" for url in variables(wanted, env).get("UV_EXTRA_INDEX_URL", "").split()
-    ]
-    options += ["--no-index"] * is_set(env, "PIP_NO_INDEX")
+    extra_indexes = variables(wanted, env).get("UV_EXTRA_INDEX_URL", "").split()
+    options += [f"--extra-index-url={url}" for url in extra_indexes]
+    if is_set(env, "PIP_NO_INDEX"):
+        options.append("--no-index")
     if _follows_pip(wanted, env):
         options.append("--index-strategy=unsafe-best-match")
     return list(filter(None, dict.fromkeys(options)))
@@ -108,12 +106,9 @@ def variables(wanted: Requirements, env: Mapping[str, str]) -> dict[str, str]:
             result[uv_names[0]] = env[pip_name]
     has_default = any(index.get("default") for index in wanted.settings.get("index", []))
     if has_default or "index-url" in wanted.settings:  # the worker's mirror would take precedence
-        result = {name: value for name, value in result.items() if name not in _PIP_SETTINGS[0][1]}
+        result.pop("UV_INDEX_URL", None)
+        result.pop("UV_DEFAULT_INDEX", None)
     return result
-
-
-def without_settings(env: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in env.items() if not name.startswith("UV_")}
 
 
 def is_set(env: Mapping[str, str], name: str) -> bool:
