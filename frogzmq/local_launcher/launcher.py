@@ -15,7 +15,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
@@ -28,7 +28,6 @@ from frogzmq.config import environment, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import DeadlineExceeded, FrogError
-from frogzmq.local_launcher.first_departure import JobGroups
 from frogzmq.local_launcher.members import MemberLauncher
 from frogzmq.local_launcher.output import print_status
 from frogzmq.local_launcher.processes import (
@@ -39,7 +38,7 @@ from frogzmq.local_launcher.processes import (
     Shutdown,
     handle_signals,
 )
-from frogzmq.local_launcher.queries import member_pids, peer_snapshot
+from frogzmq.local_launcher.queries import JobGroups, member_pids, peer_snapshot
 from frogzmq.local_launcher.scripts import resolve_command
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.platform import signals, terminal
@@ -107,7 +106,7 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
 
 
 def _complete_hooks(spec: LaunchSpec) -> str:
-    """Add what depends on this machine's files and working directory."""
+    """Return the hooks with the fields that depend on this machine's files and working directory."""
     if not spec.hooks:
         return ""
     hooks = Hooks.decode(spec.hooks)
@@ -161,27 +160,23 @@ class Launcher:
     # ---------------------------------------------------------------------- lifecycle
     def run(self) -> int:
         """Run the job and return the exit code for the command."""
-        with handle_signals(self._on_signal):
-            return self._run()
-
-    def _run(self) -> int:
         started_at = time.monotonic()
-        try:
-            self._join()
-            self._compare_scripts()
-            ranks = RankProcesses(len(str(self._world_size - 1)), for_worker=self.spec.for_worker)
+        with handle_signals(self._on_signal):
             try:
-                self._start(ranks)
-                self._watch(ranks)
+                self._join()
+                self._compare_scripts()
+                prefix_width = len(str(self._world_size - 1))
+                with closing(RankProcesses(prefix_width, for_worker=self.spec.for_worker)) as ranks:
+                    self._start(ranks)
+                    self._watch(ranks)
+                self._report(ranks, started_at)
+            except Interrupted:
+                print_status("Interrupted while waiting for the job to start.")
+                self._exit_code = EXIT_INTERRUPTED
             finally:
-                ranks.close()
-            self._report(ranks, started_at)
-        except Interrupted:
-            print_status("Interrupted while waiting for the job to start.")
-            self._exit_code = EXIT_INTERRUPTED
-        finally:
-            for cleanup in (self.client.jobs.leave, self.client.close):
-                cleanup(not self._cause, self._cause or "done")
+                is_clean, reason = not self._cause, self._cause or "done"
+                self.client.jobs.leave(is_clean, reason)
+                self.client.close(is_clean, reason)
         return self._exit_code
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
@@ -210,9 +205,7 @@ class Launcher:
         if len(machines) > 1 and not spec.for_worker:
             names = ", ".join(machine.name for machine in machines)
             last = self._first_rank + spec.nproc - 1
-            ranks_text = (
-                f"ranks {self._first_rank} to {last}" if spec.nproc > 1 else f"rank {self._first_rank}"
-            )
+            ranks_text = f"ranks {self._first_rank} to {last}" if spec.nproc > 1 else f"rank {last}"
             print_status(f"Starting job {spec.job!r} on {names}. This machine runs {ranks_text}.")
 
     def _compare_scripts(self) -> None:
@@ -223,9 +216,7 @@ class Launcher:
         digest = command_digest(self.spec.command)
         keys = [f"script/{index}" for index in range(len(formed.participants))]
         try:
-            self._key_value_call(
-                KeyValueOp.SET, keys[formed.node_rank], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S
-            )
+            self._key_value_call(KeyValueOp.SET, keys[formed.node_rank], digest.encode(), SCRIPT_TIMEOUT_S)
             calls = [KeyValueCall(op=KeyValueOp.GET, key=key, wait_s=SCRIPT_TIMEOUT_S) for key in keys]
             outcomes = self.client.jobs.store_all(formed.round, calls)
         except FrogError as error:
@@ -284,7 +275,11 @@ class Launcher:
         self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
             ranks.output.forward(POLL_INTERVAL_S)
-            self._forward_signals(shutdown)
+            while self._signals:
+                signum = self._signals.popleft()
+                shutdown.forward(signum)
+                if signum in TERMINATING_SIGNALS:
+                    self._on_interrupt(signum)
             if not self._cause and (self._check_local_failure(ranks) or self._check_remote_failure()):
                 shutdown.begin()
             shutdown.escalate()
@@ -294,13 +289,6 @@ class Launcher:
         ranks.drain(1.0)
         if not self._cause:
             self._check_local_failure(ranks)
-
-    def _forward_signals(self, shutdown: Shutdown) -> None:
-        while self._signals:
-            signum = self._signals.popleft()
-            shutdown.forward(signum)
-            if signum in TERMINATING_SIGNALS:
-                self._on_interrupt(signum)
 
     def _on_interrupt(self, signum: int) -> None:
         self._exit_code = EXIT_INTERRUPTED
@@ -325,7 +313,7 @@ class Launcher:
 
     def _await_failure_of(self, rank: int, ranks: RankProcesses) -> RankProcess | None:
         """Wait until ``rank`` exits, or its launcher reports it. Return it if it is local and has failed."""
-        local = next((each for each in ranks.all if each.rank == rank), None)
+        local = next((process for process in ranks.all if process.rank == rank), None)
         deadline = time.monotonic() + DEPARTED_EXIT_TIMEOUT_S
         while time.monotonic() < deadline and not self._signals and self._poll_failure() is None:
             if local is not None and local.exit_code() is not None:
@@ -338,7 +326,7 @@ class Launcher:
         self._record_failure(self._cause or cause, self._exit_code)
         with suppress(FrogError):  # the other launchers then learn of the failure when this one leaves
             first = self._key_value_call(
-                KeyValueOp.COMPARE_SET, FAILURE_KEY, value=cause.encode()[:4096], wait_s=2.0
+                KeyValueOp.COMPARE_SET, FAILURE_KEY, cause.encode()[:4096], wait_s=2.0
             )
             self._cause = first.decode("utf-8", "replace")
         print_status(f"Stopping the job: {self._cause}")
@@ -365,18 +353,11 @@ class Launcher:
         """Exchange outcomes with the other launchers, and print them together with any stragglers."""
         elapsed_s = time.monotonic() - started_at
         shares = self._wait_shares(started_at)
-        rows = [
-            (rank_process.rank, rank_process.describe(), shares.get(rank_process.rank, 0.0))
-            for rank_process in ranks.all
-        ]
+        rows = [(process.rank, process.describe(), shares.get(process.rank, 0.0)) for process in ranks.all]
         with suppress(FrogError):
+            key = self._outcome_key(self._formed.node_rank)
             value = json.dumps(rows).encode()[:VALUE_BYTES]
-            self._key_value_call(
-                KeyValueOp.SET,
-                self._outcome_key(self._formed.node_rank),
-                value=value,
-                wait_s=OUTCOME_WRITE_TIMEOUT_S,
-            )
+            self._key_value_call(KeyValueOp.SET, key, value, OUTCOME_WRITE_TIMEOUT_S)
         machines = self._formed.participants
         all_outcomes = [
             rows if node_rank == self._formed.node_rank else self._fetch_outcomes(node_rank)
@@ -400,9 +381,8 @@ class Launcher:
         """Ask the local peer for the fraction of the time that the others waited for each local rank."""
         ranks = range(self._first_rank, self._first_rank + self.spec.nproc)
         try:
-            return local_wait_shares(
-                peer_snapshot(self.runtime), self.spec.job, ranks, self._world_size, since
-            )
+            snapshot = peer_snapshot(self.runtime)
+            return local_wait_shares(snapshot, self.spec.job, ranks, self._world_size, since)
         except (FrogError, KeyError):  # a peer of another release may not track waiting times
             return {}
 
@@ -419,10 +399,8 @@ class Launcher:
         while not missing_reason:
             self._process_signals()
             try:
-                rows = json.loads(
-                    self._key_value_call(KeyValueOp.GET, self._outcome_key(node_rank), wait_s=1.0)
-                )
-                return [(int(rank), str(text), float(share)) for rank, text, share in rows]
+                value = self._key_value_call(KeyValueOp.GET, self._outcome_key(node_rank), wait_s=1.0)
+                return [(int(rank), str(text), float(share)) for rank, text, share in json.loads(value)]
             except (FrogError, ValueError, TypeError) as error:
                 if node_rank in self._departed:
                     missing_reason = self._departed[node_rank].text

@@ -82,9 +82,9 @@ class MemberLauncher:
                 shutdown.escalate()
             ranks.drain(1.0)
         has_announced_crashes = self._max_restarts and not shutdown.was_signaled
-        for each in sorted(ranks.all, key=lambda rank_process: rank_process.exited_at):
-            if not self._for_worker or (each.process.returncode and not has_announced_crashes):
-                print_status(f"{self._name(each)}: {each.describe()}.")
+        for exited in sorted(ranks.all, key=lambda rank_process: rank_process.exited_at):
+            if not self._for_worker or (exited.process.returncode and not has_announced_crashes):
+                print_status(f"{self._name(exited)}: {exited.describe()}.")
         return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
 
     def _find_members(self) -> bool:
@@ -103,18 +103,16 @@ class MemberLauncher:
         self._pids[rank] = {started.process.pid}
 
     def _report_exits(self, shutdown: Shutdown) -> None:
-        for rank, each in list(self._watched.items()):
-            code = each.exit_code()
+        for rank, process in list(self._watched.items()):
+            code = process.exit_code()
             if code is None:
                 continue
-            may_wait = (
-                not shutdown.was_signaled and time.monotonic() < each.exited_at + self._leftover_timeout_s
-            )
-            if not (code and may_wait and each.has_leftovers()):
-                del self._watched[rank]
-                self._handle(
-                    restarts.Exited(rank, code, f"{self._name(each)} {each.describe_as_predicate()}")
-                )
+            is_recent = time.monotonic() < process.exited_at + self._leftover_timeout_s
+            if code and is_recent and not shutdown.was_signaled and process.has_leftovers():
+                continue
+            del self._watched[rank]
+            text = f"{self._name(process)} {process.describe_as_predicate()}"
+            self._handle(restarts.Exited(rank, code, text))
 
     def _query_peer(self) -> restarts.Observed | None:
         """Ask the peer about the team if that is due. Return None if there is no answer yet."""
@@ -132,8 +130,8 @@ class MemberLauncher:
             teams = restarts.Teams()
         finally:
             self._queried_at = time.monotonic()
-        for rank, each in self._watched.items():  # the member can be a child of the process, as of a shell
-            self._pids[rank] |= {member.pid for member in teams.local if member.pid in each.group}
+        for rank, process in self._watched.items():  # the member can be its child, as with a shell
+            self._pids[rank] |= {member.pid for member in teams.local if member.pid in process.group}
         self._ranks.note_members({member.pid for member in teams.local})
         return restarts.Observed(teams, self._pids)
 

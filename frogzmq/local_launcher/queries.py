@@ -1,17 +1,17 @@
-"""Asks this machine's peer about local processes and their teams."""
+"""Asks this machine's peer about local processes, their teams and their process groups."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from frogzmq.config import environment, locate_runtime_dir
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.restarts import LocalMember, MemberKey, Teams
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 
-MEMBER_QUERY_TIMEOUT_S = 2.0
+QUERY_TIMEOUT_S = 2.0
 
 
 def peer_snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
@@ -22,7 +22,7 @@ def peer_snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> 
 def member_pids(runtime: Path | None) -> set[int]:
     """Return the pids of this machine's team members. The set is empty if the peer does not answer."""
     try:
-        snapshot = peer_snapshot(runtime, MEMBER_QUERY_TIMEOUT_S)
+        snapshot = peer_snapshot(runtime, QUERY_TIMEOUT_S)
     except FrogError:
         return set()
     return {
@@ -31,6 +31,42 @@ def member_pids(runtime: Path | None) -> set[int]:
         for participant in row["parties"]
         if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member"
     }
+
+
+class Departure(NamedTuple):
+    """A rank that has broken its process group, and the error that the other ranks have received."""
+
+    rank: int
+    text: str
+
+
+class JobGroups:
+    """The process groups that a job forms from now on, and that have all of its ranks."""
+
+    def __init__(self, runtime: Path | None, job: str, world_size: int) -> None:
+        self._runtime = runtime
+        self._job = job
+        self._world_size = world_size
+        self._earlier = {group["gid"] for group in self._query()}
+
+    def first_departure(self) -> Departure | None:
+        """Return the rank that broke a group, or None if none did or the peer does not answer.
+
+        The ranks that waited for it raise ``RankLost``, and often exit before it does, so the order of the
+        exits does not show the cause.
+        """
+        for group in reversed(self._query()):
+            if group["gid"] not in self._earlier and group["broken_by"]:
+                return Departure(**group["broken_by"])
+        return None
+
+    def _query(self) -> list[dict[str, Any]]:
+        try:
+            snapshot = peer_snapshot(self._runtime, QUERY_TIMEOUT_S)
+        except FrogError:
+            return []
+        groups = [*snapshot["past_groups"], *snapshot["groups"]]
+        return [group for group in groups if (group["job"], group["size"]) == (self._job, self._world_size)]
 
 
 def read_teams(snapshot: dict[str, Any]) -> Teams:
@@ -44,9 +80,9 @@ def read_teams(snapshot: dict[str, Any]) -> Teams:
             if participant["state"] == "member" and row["reachable"]
         ]
         alive.setdefault(row["job"], set()).update((row["peer"], pid) for pid in pids)
-        for each in row["local_members"]:
-            partners = frozenset((peer, pid) for peer, pid in each["partners"])
-            local.append(LocalMember(**each | {"job": row["job"], "partners": partners}))
+        for member in row["local_members"]:
+            partners = frozenset((peer, pid) for peer, pid in member["partners"])
+            local.append(LocalMember(**member | {"job": row["job"], "partners": partners}))
     return Teams(alive, sorted(local, key=lambda member: member.number))
 
 
@@ -60,7 +96,7 @@ def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool
         snapshot = peer_snapshot(runtime)
     except FrogError:
         return False
-    done = {each.pid for each in read_teams(snapshot).local if each.is_present and each.is_done}
+    done = {member.pid for member in read_teams(snapshot).local if member.is_present and member.is_done}
     return any(
         participant["state"] in ("waiting", "member")
         and participant["pid"] not in done

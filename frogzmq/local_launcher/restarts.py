@@ -174,7 +174,7 @@ class RestartPolicy:
         return effects
 
     def _decide(self, index: int, rank: _Rank, teams: Teams) -> list[Effect]:
-        is_stopping = any(each.member and each.member.is_stopping for each in self._ranks)
+        is_stopping = any(other.member and other.member.is_stopping for other in self._ranks)
         member = rank.member
         rank.job = member.job if member else self._job
         rank.crash_step = member.step if member else rank.crash_step
@@ -195,7 +195,8 @@ class RestartPolicy:
         member, has_exited = rank.member, rank.state is State.UNCONFIRMED
         # A survivor may itself have been restarted, and have only an old checkpoint.
         if member and member.partners & rank.survivors and member.step >= rank.crash_step:
-            rank.state, rank.code = State.ENDED if has_exited else State.RUNNING, 0
+            rank.state = State.ENDED if has_exited else State.RUNNING
+            rank.code = 0
             return []
         if not has_exited and rank.survivors & teams.alive.get(rank.job, frozenset()):
             return []

@@ -39,9 +39,11 @@ def local_wait_shares(
         and group["size"] == world_size
         and (group["waits"]["began_at"] or 0.0) >= since
     ]
+    if not groups:
+        return {}
+    busiest = max(groups, key=lambda group: group["ops_done"])
     return {
         rank: round(row["share"], 3)
-        for busiest in sorted(groups, key=lambda group: -group["ops_done"])[:1]
         for row in busiest["waits"]["for"]
         for rank in row["ranks"]
         if row["local"] and row["waited_s"] >= MIN_STRAGGLER_WAIT_S and rank in ranks
@@ -61,9 +63,7 @@ def describe_stragglers(rows: Sequence[Straggler]) -> str:
         f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %"
         for row in stragglers[:MAX_NAMED_STRAGGLERS]
     ]
-    remainder = (
-        f", and for {len(stragglers) - MAX_NAMED_STRAGGLERS} more ranks"
-        if len(stragglers) > MAX_NAMED_STRAGGLERS
-        else ""
-    )
-    return f"The other ranks waited for {', '.join([f'{named[0]} of the time', *named[1:]])}{remainder}."
+    named[0] += " of the time"
+    if len(stragglers) > MAX_NAMED_STRAGGLERS:
+        named.append(f"and for {len(stragglers) - MAX_NAMED_STRAGGLERS} more ranks")
+    return f"The other ranks waited for {', '.join(named)}."

@@ -72,7 +72,7 @@ def note_members(ranks, pids, note=processes.RankProcesses.note_members):
 
 processes.RankProcesses.note_members = note_members
 processes.EXIT_GRACE_S = processes.TERMINATE_GRACE_S = 0.1
-queries.MEMBER_QUERY_TIMEOUT_S = 60.0
+queries.QUERY_TIMEOUT_S = 60.0
 processes.CHECKPOINT_GRACE_S = {grace_s}
 main.app()
 """
