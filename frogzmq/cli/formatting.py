@@ -69,9 +69,8 @@ def describe_route(row: Row, names: Names) -> str:
 
 def describe_route_with_reason(row: Row, names: Names) -> str:
     """Describe the route, followed by the reason that it was chosen if the peer gives one."""
-    return describe_route(row, names) + (
-        f" ({spell_out_routes(row['why'], names)})" if row.get("why") else ""
-    )
+    route = describe_route(row, names)
+    return f"{route} ({spell_out_routes(row['why'], names)})" if row.get("why") else route
 
 
 def describe_problem(row: Row) -> str:
@@ -82,9 +81,8 @@ def describe_problem(row: Row) -> str:
     if row.get("state") in ("up", "self"):
         return describe_skew(row)
     reasons = [str(row["reason"])] if row.get("reason") else []
-    return "; ".join(
-        reasons + [f"{endpoint}: {error}" for endpoint, error in (row.get("tried") or {}).items() if error]
-    )
+    reasons += [f"{endpoint}: {error}" for endpoint, error in (row.get("tried") or {}).items() if error]
+    return "; ".join(reasons)
 
 
 # ------------------------------------------------------------------- formatting

@@ -19,10 +19,10 @@ from frogzmq.core.names import base_name, distinct_names, suffixed_names
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.keys.keys import format_key, peer_id_of
 from frogzmq.keys.known_hosts import KnownHost, KnownHosts
+from frogzmq.text import list_some
 from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
 
-MAX_LISTED = 20  # machines named in one error message
 # States of a reachable machine. "up" and "slow" describe a link, and "alive" comes from gossip.
 CONNECTED = ("up", "slow", "alive")
 
@@ -134,15 +134,17 @@ def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") ->
             lambda candidate: candidate.peer.startswith(lower) or format_key(candidate.key).startswith(lower),
         ),
     ]
-    for candidates, matches in attempts if text else ():
+    if not text:  # it would be a prefix of every peer id
+        attempts.clear()
+    for candidates, matches in attempts:
         found = list(filter(matches, candidates))
         if len(found) == 1:
             return found[0]
         if found:
-            raise ConfigError(
-                f"{text!r} matches several machines: {_format_machines(found)}. Use one of these instead."
-            )
-    known = f"Known machines: {_format_machines(listed)}." if listed else "No machines are known yet."
+            names = list_some(sorted(map(str, found)))
+            raise ConfigError(f"{text!r} matches several machines: {names}. Use one of these instead.")
+    names = list_some(sorted(map(str, listed)))
+    known = f"Known machines: {names}." if listed else "No machines are known yet."
     raise ConfigError(f"{text!r} is not a known machine. {known} {hint}".rstrip())
 
 
@@ -172,8 +174,3 @@ def _matches_table_cell(text: str, machine: NamedMachine) -> bool:
     name = printable(machine.name)
     start, ellipsis, end = (text.removesuffix("*") if machine.is_local else text).partition("…")
     return name.startswith(start) and name.endswith(end) if ellipsis else name == start
-
-
-def _format_machines(machines: Sequence[NamedMachine]) -> str:
-    names = sorted(map(str, machines))
-    return ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")

@@ -137,7 +137,7 @@ def merge(
 
 
 def _require_packages(command: str, *packages: str) -> None:
-    if missing := [each for each in ("torch", *packages) if find_spec(each) is None]:
+    if missing := [name for name in ("torch", *packages) if find_spec(name) is None]:
         raise ConfigError(
             f"`frogzmq model {command}` needs {', '.join(missing)}. Run `pip install {' '.join(missing)}`."
         )

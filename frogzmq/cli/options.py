@@ -94,8 +94,7 @@ SweepFile = Annotated[
         "--sweep",
         metavar="FILE",
         help="With --on: queue one job for each line of arguments in this file. In the arguments, --output "
-        "and "
-        "--env, {n} stands for the line's number.",
+        "and --env, {n} stands for the line's number.",
     ),
 ]
 Rerun = Annotated[

@@ -216,13 +216,16 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
         return
     names = {row["peer"]: row["name"] for row in rows}
 
+    def name_cell(row: Row) -> object:
+        return row["name"] if row["alias"] in ("", row["name"]) else f"{row['name']} ({row['alias']})"
+
     def address_cell(row: Row) -> Text:
         address = describe_route(row, names) if row["endpoint"] else ", ".join(row["addresses"]) or "-"
         reason = spell_out_routes(row["reason"], names)
         return Text(address).append(f"\n{reason}" if reason else "", "yellow")
 
     columns: Columns = {
-        "name": lambda row: row["name"] + (f" ({row['alias']})" * (row["alias"] not in ("", row["name"]))),
+        "name": name_cell,
         "peer id": lambda row: str(row["peer"]),
         "state": lambda row: str(row["state"]),
         "address": address_cell,
@@ -234,12 +237,6 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
         print("No other machine is known. To pair one, create a token with `frogzmq invite`.")
     if query_error:
         print(f"({query_error})", file=sys.stderr)
-
-
-def _connection_rows(directory: Path) -> dict[str, dict[str, Any]]:
-    """Return the local peer's status of its connection to each other machine, by peer id."""
-    with PeerQuery(directory) as peer:
-        return {row["peer"]: row for row in peer.snapshot()["peers"] if row.get("peer")}
 
 
 # ---------------------------------------------------------------- invite and join
@@ -350,7 +347,9 @@ def join(runtime: Path | None, text: str) -> None:
     row = dict[str, Any]()
     while time.monotonic() < deadline and row.get("state") != "up":
         time.sleep(0.2)
-        row = _connection_rows(directory).get(other.peer, row)
+        with PeerQuery(directory) as peer:
+            links = {link.get("peer"): link for link in peer.snapshot()["peers"]}
+        row = links.get(other.peer, row)
     if row.get("state") == "up":
         print(f"Connected to {row['name']}. Run `frogzmq peers` to list all machines in the cluster.")
     else:
@@ -364,11 +363,9 @@ def _read_token_argument(text: str) -> str:
 
     The argument is ``-`` for standard input, the path of a file that contains the token, or the token itself.
     """
-    file = (
-        expand_path(text, environment())
-        if len(text) < MAX_PATH_CHARS and keys.TOKEN_PREFIX not in text
-        else Path()
-    )
+    if len(text) >= MAX_PATH_CHARS or keys.TOKEN_PREFIX in text:
+        return text
+    file = expand_path(text, environment())
     try:
         if text == "-":
             return decode(sys.stdin.buffer.read(4096))

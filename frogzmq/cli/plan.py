@@ -71,31 +71,21 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
         quantized.append((name, equal_shards_bytes * ratio, equal_shards_s * ratio))
         if len(links) < machine_count:  # A team sums inside each site, and gives all sites equal shares.
             quantized.append((f"Team with {name}", exact_bytes * ratio, exact_bytes * ratio / min(rates)))
+    ddp_bytes = exact_bytes * compression_ratio
+    every = DILOCO_INNER_STEPS
     blocking = [
         ("DDP over Gloo", ring_bytes, ring_bytes / min(rates)),
-        ("DDP", exact_bytes * compression_ratio, weighted_shards_s),
+        ("DDP", ddp_bytes, weighted_shards_s),
         *quantized,
-        (
-            f"DiLoCo(every={DILOCO_INNER_STEPS})",
-            exact_bytes * compression_ratio / DILOCO_INNER_STEPS,
-            weighted_shards_s / DILOCO_INNER_STEPS,
-        ),
+        (f"DiLoCo(every={every})", ddp_bytes / every, weighted_shards_s / every),
     ]
+    costs = [ExchangeCost(name, sent, line_s, compute_s + line_s) for name, sent, line_s in blocking]
     # Streaming DiLoCo needs enough inner steps to hide a 4-bit exchange. Round up to a multiple of 10.
-    every = max(
-        DILOCO_INNER_STEPS, 10 * math.ceil(HEADROOM * equal_shards_s * QUANTIZATION_RATIO[4] / compute_s / 10)
-    )
+    needed_steps = HEADROOM * equal_shards_s * QUANTIZATION_RATIO[4] / compute_s
+    every = max(DILOCO_INNER_STEPS, 10 * math.ceil(needed_steps / 10))
     ratio = QUANTIZATION_RATIO[4] / every
-    streaming = ExchangeCost(
-        f"DiLoCo(every={every}, fragments=4, bits=4)",
-        equal_shards_bytes * ratio,
-        equal_shards_s * ratio,
-        compute_s,
-    )
-    return [
-        *(ExchangeCost(name, sent, line_s, compute_s + line_s) for name, sent, line_s in blocking),
-        streaming,
-    ]
+    name = f"DiLoCo(every={every}, fragments=4, bits=4)"
+    return [*costs, ExchangeCost(name, equal_shards_bytes * ratio, equal_shards_s * ratio, compute_s)]
 
 
 def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float]:
@@ -132,10 +122,8 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
             f"--machines {machines} describes a single site, whose uplink would carry no traffic. List the "
             "LAN bandwidth of each machine instead, as in --machines 1Gbit,1Gbit."
         )
-    rows = [
-        cost._asdict() | {"busy": compute_s / cost.step_s}
-        for cost in estimate_costs(nbytes, links, compute_s)
-    ]
+    costs = estimate_costs(nbytes, links, compute_s)
+    rows = [cost._asdict() | {"busy": compute_s / cost.step_s} for cost in costs]
     # The first row is Gloo, which is shown only for comparison.
     best = next(row for row in rows[1:] if row["busy"] >= MIN_COMPUTE_FRACTION)
     columns: Columns = {
@@ -278,13 +266,11 @@ def _measured_links(directory: Path) -> list[Link]:
     alternative = "Alternatively, specify the bandwidth of each machine, as in --machines 20Mbit,50Mbit."
     try:
         with PeerQuery(directory):
-            machines = [
-                machine for machine in read_state_once(directory).overview()["machines"] if machine["answers"]
-            ]
+            machines = read_state_once(directory).overview()["machines"]
     except PeerUnreachable as error:
         raise ConfigError(f"{error} {alternative}") from None
     report_other_protocols(directory)
-    links = reported_links(machines)
+    links = reported_links([machine for machine in machines if machine["answers"]])
     known = [link.up for link in links if link.up]
     unknown = ", ".join(link.name for link in links if not link.up)
     if not known:

@@ -230,16 +230,10 @@ def _list_all(runtime: Path | None, as_json: bool) -> None:
     elif not content:
         print("No connected machine shares anything. `frogzmq peers` shows the connected machines.")
     else:
-        rows = (
-            (
-                item["digest"][:SHOWN_DIGEST_CHARS],
-                item["kind"],
-                format_bytes(item["size"]),
-                ", ".join(item["machines"]),
-                item["label"],
-            )
-            for item in content
-        )
+        rows = []
+        for item in content:
+            size, machines = format_bytes(item["size"]), ", ".join(item["machines"])
+            rows.append((item["digest"][:SHOWN_DIGEST_CHARS], item["kind"], size, machines, item["label"]))
         _print_table(("Digest", "Kind", "Size", "Machines", "Label"), rows)
     if is_partial:
         sys.exit(EXIT_ERROR)

@@ -17,7 +17,7 @@ def test_internal_errors_are_reported_with_the_log_path() -> None:
     snapshot["counters"]["internal_errors"] = 2
     (finding,) = checks._check_internal_errors(snapshot, Path("/run/frogzmq"))
     assert finding.state == "bad"
-    assert "2 internal error(s)" in finding.message
+    assert "2 internal errors" in finding.message
     assert "/run/frogzmq/peer.log" in finding.fix
 
 

@@ -149,7 +149,7 @@ def test_the_widest_row_fits_80_columns(blocked_job: Any) -> None:
     console.print(draw(overview, ViewChoice(), 79))
     text = console.export_text()
     assert text.count("…") == 1
-    assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "2 internal error(s)"))
+    assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "2 internal errors"))
 
 
 def test_event_log_is_bounded_and_survives_a_truncated_line(

@@ -24,7 +24,6 @@ from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes, list_some
 from frogzmq.types import PeerId
 
-POLL_INTERVAL_S = 0.2
 RUN_ID_CHARS = 8  # shown to users
 SERVING_ADVICE = (
     "A machine serves its checkpoints only while its peer runs. Start `frogzmq peer` on a machine that has "
@@ -90,8 +89,10 @@ class CheckpointCatalog:
                 listing = listings.setdefault(row.digest, Listing(row.digest, label, row.size))
                 listing.label = max(listing.label, label)
                 listing.holders[row.peer] = row.machine
-        ordered = [sorted(run.values(), key=lambda each: each.label, reverse=True) for run in runs.values()]
-        return sorted(ordered, key=lambda run: max(each.label.saved_at_ms for each in run), reverse=True)
+        ordered = [sorted(run.values(), key=lambda item: item.label, reverse=True) for run in runs.values()]
+        return sorted(
+            ordered, key=lambda run: max(listing.label.saved_at_ms for listing in run), reverse=True
+        )
 
     def runs_of(self, name: str, run_id: str) -> list[Run]:
         """Return the runs of the job that the user calls ``name``, whose IDs begin with ``run_id``.
@@ -101,7 +102,7 @@ class CheckpointCatalog:
         """
         # `frogzmq run` shortens a name and drops a script's directory, and `frogzmq peek` shows a prefix.
         variants = (name, name[:64], Path(name).name, name.removeprefix("team "))
-        jobs = {derive_job_name("team", each).removeprefix("team ") for each in variants}
+        jobs = {derive_job_name("team", variant).removeprefix("team ") for variant in variants}
         runs = self.runs()
         named = [run for run in runs if jobs & {run[0].label.job, _WORKER_SUFFIX.sub("", run[0].label.job)}]
         if not named:
@@ -121,17 +122,14 @@ class CheckpointCatalog:
 def show_checkpoints(runtime: Path | None) -> None:
     with StoreClient(runtime) as client:
         catalog = CheckpointCatalog(client, runtime)
-        _print_runs(catalog.runs())
+        runs = catalog.runs()
+    if runs:
+        table = Table("JOB", "RUN", "STEP", "SAVED", "SIZE", "MACHINES", box=None, pad_edge=False)
+        for newest, *_ in runs:
+            cells = (newest.label.job, newest.run, str(newest.label.step), newest.saved_at)
+            table.add_row(*map(Text, (*cells, format_bytes(newest.size), newest.machines)))
+        console().print(table)
+    else:
+        print(f"No reachable machine has a checkpoint. {SERVING_ADVICE}")
     if catalog.is_partial:
         sys.exit(EXIT_ERROR)
-
-
-def _print_runs(runs: list[Run]) -> None:
-    if not runs:
-        print(f"No reachable machine has a checkpoint. {SERVING_ADVICE}")
-        return
-    table = Table("JOB", "RUN", "STEP", "SAVED", "SIZE", "MACHINES", box=None, pad_edge=False)
-    for newest, *_ in runs:
-        cells = (newest.label.job, newest.run, str(newest.label.step), newest.saved_at)
-        table.add_row(*map(Text, (*cells, format_bytes(newest.size), newest.machines)))
-    console().print(table)

@@ -40,7 +40,7 @@ class _Weights:
 
     @classmethod
     def of(cls, state: StateManifest) -> _Weights:
-        keys = next((each for each in _MODEL_KEYS if states.subtree(state.tree, *each)), None)
+        keys = next((path for path in _MODEL_KEYS if states.subtree(state.tree, *path)), None)
         if keys is None:
             raise ConfigError(
                 f"The checkpoint for step {state.position.step} has no 'model' key, only "
@@ -160,15 +160,9 @@ def _export_job(
         )
     tried: set[str] = set()
     while len(tried) < MAX_ATTEMPTS:
-        listings = [each for run in catalog.runs() for each in run if each.digest not in tried]
-        listing = next(
-            (
-                each
-                for each in listings
-                if (each.label.job, each.label.run) == (first.label.job, first.label.run)
-            ),
-            None,
-        )
+        by_run = {(run[0].label.job, run[0].label.run): run for run in catalog.runs()}
+        listings = by_run.get((first.label.job, first.label.run), [])
+        listing = next((listing for listing in listings if listing.digest not in tried), None)
         if listing is None:
             break
         tried.add(listing.digest)

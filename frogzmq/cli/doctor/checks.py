@@ -17,7 +17,7 @@ from typing import Any
 import frogzmq
 from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
 from frogzmq.cli.doctor import system_checks
-from frogzmq.cli.doctor.findings import Finding, print_findings
+from frogzmq.cli.doctor.system_checks import Finding
 from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
 from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS, peer_names
@@ -36,7 +36,7 @@ from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_othe
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.store import space
-from frogzmq.text import format_bytes, format_duration
+from frogzmq.text import format_bytes, format_duration, plural
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 
@@ -55,7 +55,14 @@ def doctor(runtime: Path | None, other: str) -> bool:
 
     ``other`` names the machine to test the connection to. If it is empty, this machine is checked.
     """
-    return print_findings(check_connection(runtime, other) if other else check_local_machine(runtime))
+    findings = check_connection(runtime, other) if other else check_local_machine(runtime)
+    bad = False
+    for finding in findings:
+        bad |= finding.state == "bad"
+        print({"ok": "ok   ", "note": "note ", "bad": "BAD  "}[finding.state] + finding.message, flush=True)
+        if finding.fix:
+            print("     -> " + finding.fix.replace("\n", "\n        "))
+    return bad
 
 
 # ---------------------------------------------------------------------- this machine
@@ -118,8 +125,8 @@ def _check_permissions(runtime: Path | None) -> Iterator[Finding]:
     """Check that the runtime directory, the key and the known hosts are readable and private to this user."""
     try:
         runtime_dir(explicit=runtime)
-        path = locate_peer_files(runtime)[1].path
-        known_count = len(locate_peer_files(runtime)[1].read().machines)
+        hosts = locate_peer_files(runtime)[1]
+        path, known_count = hosts.path, len(hosts.read().machines)
         if (path.parent.parent / KEY_FILE).exists():
             load(path.parent.parent / KEY_FILE)
     except ConfigError as error:
@@ -227,9 +234,8 @@ def _check_running_peer(snapshot: dict[str, Any]) -> Iterator[Finding]:
 def _check_internal_errors(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
     count = snapshot.get("counters", {}).get(INTERNAL_ERRORS)
     if count:
-        text = (
-            f"The peer has had {count} internal error(s). Each ended only the affected group, job or process."
-        )
+        errors = plural(count, "internal error")
+        text = f"The peer has had {errors}. Each ended only the affected group, job or process."
         search = system.advice().search_log.format(text="internal error", path=directory / "peer.log")
         yield Finding("bad", text, f"Please report this bug with the output of: {search}")
 
@@ -353,7 +359,9 @@ def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
         if machine.is_local:
             yield from check_local_machine(runtime)
             return
-        row = _link_to(peer, machine)
+        if machine.status.get("state") == "alive":  # it is in the cluster, but this peer has no link to it
+            read_state_once(peer.directory)  # requesting the machines' status reports opens one
+        row = next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
         me = snapshot["me"]
         if row is None or (machine.host and machine.host.blocked):
             yield _explain_missing_link(machine)
@@ -376,15 +384,6 @@ def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
             yield _bandwidth_finding(peer.examine(row["peer"], limits.FILLER_BYTES), connections)
 
 
-def _link_to(peer: PeerQuery, machine: NamedMachine) -> dict[str, Any] | None:
-    """Return the snapshot's row for the connection to ``machine``, or None if there is none."""
-    # "alive" means that the machine is in the cluster, but that the local peer has no link to it. Requesting
-    # the machines' status reports opens one.
-    if machine.status.get("state") == "alive":
-        read_state_once(peer.directory)
-    return next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
-
-
 def _explain_missing_link(machine: NamedMachine) -> Finding:
     host = machine.host
     if host is not None and not host.trusted:
@@ -395,20 +394,14 @@ def _explain_missing_link(machine: NamedMachine) -> Finding:
 
 
 def _compare_versions(me: dict[str, Any], row: dict[str, Any]) -> Finding:
-    local_version, remote_version = (
-        f"{identity['version']} (Python {identity['python']})" for identity in (me, row)
-    )
+    here = f"{me['version']} (Python {me['python']})"
+    there = f"{row['version']} (Python {row['python']})"
     if me["version"] != row["version"]:
         fix = "Install the same version of frogzmq on all machines."
-        return Finding(
-            "note", f"The frogzmq versions differ: {local_version} here, {remote_version} there.", fix
-        )
-    text = (
-        f"Both machines run frogzmq {local_version}."
-        if local_version == remote_version
-        else f"This machine runs frogzmq {local_version}, and the other one runs {remote_version}."
-    )
-    return Finding("ok", text)
+        return Finding("note", f"The frogzmq versions differ: {here} here, {there} there.", fix)
+    if here == there:
+        return Finding("ok", f"Both machines run frogzmq {here}.")
+    return Finding("ok", f"This machine runs frogzmq {here}, and the other one runs {there}.")
 
 
 def _check_routes(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
@@ -416,10 +409,8 @@ def _check_routes(name: str, row: dict[str, Any], report: dict[str, Any]) -> Ite
 
     A route's ``way`` is its type. ``called`` means that it uses a connection that the destination opened.
     """
-    for source, destination, route in (
-        (name, row["name"], row),
-        (row["name"], name, report.get("there") or {}),
-    ):
+    directions = [(name, row["name"], row), (row["name"], name, report.get("there") or {})]
+    for source, destination, route in directions:
         if route.get("way") == "direct":
             yield Finding("ok", f"{source} -> {destination}: direct connection to {route.get('endpoint')}")
         elif route.get("way") == "called":
@@ -427,11 +418,8 @@ def _check_routes(name: str, row: dict[str, Any], report: dict[str, Any]) -> Ite
                 f"{source} -> {destination}: cannot connect directly, so it uses the inbound connection from "
                 f"{destination}."
             )
-            yield Finding(
-                "note",
-                text,
-                f"This works. To connect in both directions, open or forward the port of {destination}.",
-            )
+            fix = f"This works. To connect in both directions, open or forward the port of {destination}."
+            yield Finding("note", text, fix)
 
 
 def _mtu_finding(direction: str) -> Finding:

@@ -81,11 +81,10 @@ def add(
         machine.check(Command.ADD)
 
     exit_cleanly_on_signals()
-    machines = [
-        Participant(target, "correct this, and run `frogzmq add` again") for target in dict.fromkeys(targets)
-    ]
+    retry = "correct this, and run `frogzmq add` again"
+    machines = [Participant(target, retry) for target in dict.fromkeys(targets)]
     with ExitStack() as stack:
-        local = _outdated_self(directory, stack)
+        local = _local_if_outdated(directory, stack)
         for machine in machines:
             stack.enter_context(closing(machine))
             machine.log_in(machine.name, python or "python3")
@@ -109,7 +108,7 @@ def _libraries() -> dict[str, str]:
     return requirements
 
 
-def _outdated_self(directory: Path, stack: ExitStack) -> list[Participant]:
+def _local_if_outdated(directory: Path, stack: ExitStack) -> list[Participant]:
     """Return this machine if its peer has another protocol, so that it could not reach the others."""
     with suppress(PeerUnreachable), PeerQuery(directory) as peer:
         if peer.protocol != PROTOCOL:
@@ -156,9 +155,8 @@ def _test(runtime: Path | None, machine: Participant) -> None:
     """Describe the worker's devices, and run a test job unless one has passed there."""
     directory = runtime_dir(explicit=runtime)
     row = _ask_worker(directory, machine)
-    machine.result += (
-        f"\nWorker {row['name']}: {describe_devices(row)}, {format_bytes(row['memory_bytes'])} of RAM."
-    )
+    memory = format_bytes(row["memory_bytes"])
+    machine.result += f"\nWorker {row['name']}: {describe_devices(row)}, {memory} of RAM."
     login = read_logins(state_dir(directory))[machine.key]
     if login.is_tested:
         machine.result = f"{machine.result} {row['detail']}".strip()
@@ -166,7 +164,8 @@ def _test(runtime: Path | None, machine: Participant) -> None:
     if _is_free(row):
         try:
             machine.result += " " + _run_test_job(directory, row["peer"])
-            return login.model_copy(update={"is_tested": True}).save(state_dir(directory))
+            login.model_copy(update={"is_tested": True}).save(state_dir(directory))
+            return
         except ConfigError:
             row = _ask_worker(directory, machine)  # it may have taken a queued job first
             if _is_free(row):

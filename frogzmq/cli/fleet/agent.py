@@ -193,6 +193,7 @@ class Agent:
         return protocols
 
     def _is_outdated(self, launches: dict[Role, Launch]) -> bool:
+        """Return whether a daemon, which may be of any release, runs another build than this one."""
         if self._journal.exists() or (self._installation and self._installation.is_staged):
             return True
         if set(self._protocols().values()) - {PROTOCOL}:
@@ -204,12 +205,11 @@ class Agent:
         else:
             paths = list(Path(frogzmq.__file__).parent.rglob("*.py"))
         # uv links files from its cache, so only the newest of them or their dist-info shows an installation.
-        paths += min(paths, key=lambda path: len(path.parts)).parents[1].glob("frogzmq-*.dist-info")
+        site_packages = min(paths, key=lambda path: len(path.parts)).parents[1]
+        paths += site_packages.glob("frogzmq-*.dist-info")
         build_age_s = time.time() - max(path.stat().st_mtime for path in paths)
-        started = [
-            processes.start_ticks(pid) / processes.TICKS_PER_S for pid in self._daemons.pids().values()
-        ]
-        return any(processes.kernel_clock() - started_at > build_age_s for started_at in started)
+        installed_at_ticks = (processes.kernel_clock() - build_age_s) * processes.TICKS_PER_S
+        return any(processes.start_ticks(pid) < installed_at_ticks for pid in self._daemons.pids().values())
 
     def drain(self) -> None:
         """Keep the worker from taking jobs until ``close``."""
@@ -301,13 +301,14 @@ class Agent:
         return "The previous installation and its records were restored."
 
     def _summary(self, old: _Switch) -> str:
-        if self._installation and self._installation.is_staged:
-            previous = self._installation.old_version
-            text = f"Upgraded from {previous} to" if previous else "Installed"
-            if previous == frogzmq.__version__:
-                text = "Upgraded to another build of"
-        else:
+        if self._installation is None or not self._installation.is_staged:
             text = "Restarted with" if old.launches else "Started"
+        elif self._installation.old_version == frogzmq.__version__:
+            text = "Upgraded to another build of"
+        elif self._installation.old_version:
+            text = f"Upgraded from {self._installation.old_version} to"
+        else:
+            text = "Installed"
         text += f" {frogzmq.__version__} (protocol {PROTOCOL})."
         if (pid := self._daemons.pids().get(Role.WORKER)) and not self._daemons.is_service(Role.WORKER):
             log = self._daemons.directory / "worker.log"

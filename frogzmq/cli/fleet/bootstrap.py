@@ -127,9 +127,8 @@ def _create_environment(options: Options) -> str:
         raise ConfigError("No installation was found. Activate frogzmq's environment, and try again.")
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
     has_torch = find_installed("torch") is not None
-    suffix = hashlib.sha256(ascii([sys.prefix, version, platform.machine(), has_torch]).encode()).hexdigest()[
-        :4
-    ]
+    identity = ascii([sys.prefix, version, platform.machine(), has_torch])
+    suffix = hashlib.sha256(identity.encode()).hexdigest()[:4]
     root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{suffix}"
     with locked(root.parent / f".{root.name}.lock", lambda text: reply(progress=text)):
         if not (root / _MARKER).exists():

@@ -163,8 +163,9 @@ class Daemons:
     def _answers(self, role: Role, launch: Launch) -> bool:
         if role not in self.pids():
             return False
-        with suppress(FrogError):
-            if role is Role.WORKER:
+        if role is Role.WORKER:
+            try:
                 run([launch.python, "-c", _WORKER_CHECK, self.directory], "", START_TIMEOUT_S, cwd=self.state)
-            return True
-        return False
+            except FrogError:
+                return False
+        return True

@@ -130,7 +130,7 @@ class Installation:
         return bundle.package_files(installed, _editable_source(installed)) if installed else {}
 
     def is_current(self) -> bool:
-        """Compare the files, because people install from git at any commit."""
+        """Return whether the bundle's files are installed. Many commits have the same version number."""
         installed = {name: path.read_bytes() for name, path in self.package_files().items()}
         return installed == bundle.read_package(self._bundle)
 

@@ -55,7 +55,7 @@ class Participant:
         return machine
 
     def log_in(self, target: str, python: str) -> None:
-        """Connect to one machine at a time, so that the questions of ssh do not mix."""
+        """Connect over SSH. Call this for one machine at a time, so that the questions of ssh do not mix."""
         self.notify("Connecting.")
         connection = self.agent = ssh.Connection(target, python, self.notify)
         for_all([self], lambda _: connection.log_in())
@@ -109,12 +109,14 @@ def roll_out(machines: list[Participant], timeout_s: float, *, now: bool) -> Non
 
     outdated = [machine for machine in machines if machine.must_switch and not machine.error]
     for_all(outdated, lambda machine: machine.call("drain"))
-    if not now:
-        _wait_until_idle(outdated, timeout_s)
+    if not now and (reason := _wait_until_idle(outdated, timeout_s)):
+        for machine in outdated:
+            machine.error = machine.error or ConfigError(reason)
     for_all(outdated, switch)
 
 
-def _wait_until_idle(machines: list[Participant], timeout_s: float) -> None:
+def _wait_until_idle(machines: list[Participant], timeout_s: float) -> str:
+    """Wait until no machine has a job. Return why the rollout must be canceled, or an empty string."""
     started_at = busy_at = time.monotonic()
     settle_s = SETTLE_S if any(machine.has_worker for machine in machines) else 0.0
     obstacles: dict[str, str] = {}
@@ -131,23 +133,15 @@ def _wait_until_idle(machines: list[Participant], timeout_s: float) -> None:
     while True:
         for_all(machines, poll)
         if lost := [machine.name for machine in machines if machine.error and machine.has_worker]:
-            return _cancel(machines, f"Not changed, because {list_some(lost)} may still be running jobs.")
+            return f"Not changed, because {list_some(lost)} may still be running jobs."
         if obstacles:
             busy_at = time.monotonic()
             if busy_at - started_at >= timeout_s:
                 busy = list_some([f"{text} on {name}" for name, text in obstacles.items()])
-                return _cancel(
-                    machines,
-                    f"Not changed, after waiting {timeout_s:g} s for {busy}. --now interrupts the jobs.",
-                )
+                return f"Not changed, after waiting {timeout_s:g} s for {busy}. --now interrupts the jobs."
         elif time.monotonic() - busy_at >= settle_s:
-            return None
+            return ""
         time.sleep(POLL_INTERVAL_S)
-
-
-def _cancel(machines: list[Participant], reason: str) -> None:
-    for machine in machines:
-        machine.error = machine.error or ConfigError(reason)
 
 
 def report(machines: list[Participant]) -> int:

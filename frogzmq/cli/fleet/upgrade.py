@@ -66,7 +66,7 @@ def _check(machine: Participant, login: Login, packed: bytes) -> None:
 
 
 def _cancel_if_a_check_failed(machines: list[Participant]) -> None:
-    """Keep the reachable machines on one build."""
+    """Cancel all switches if a reachable machine has failed its check, so that they stay on one build."""
     failed = [
         machine.name
         for machine in machines

@@ -94,29 +94,20 @@ def render(snapshot: Row) -> RenderableType:
     names = peer_names(snapshot)
     groups = snapshot["groups"]
     blocks = [_peer_panel(snapshot)]
-    for group in groups[:MAX_GROUPS] if groups else ():
+    for group in list(groups)[:MAX_GROUPS]:
         blocks += _group_block(group, names)
     if len(groups) > MAX_GROUPS:
         blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", "dim"))
-    blocks += _idle_notice(snapshot)
+    if not groups and snapshot["jobs"]:
+        blocks.append(Text("The local ranks have not formed a process group yet.", "dim"))
+    elif not groups:
+        blocks.append(Text("No process group is open on this machine.", "dim"))
     for group in list(snapshot["past_groups"])[-MAX_RECENT:]:
-        waited = stragglers(group, names)
-        if waited:
-            blocks.append(
-                Text(f"Finished group {group['name']}{_job_suffix(group)}: waited for {waited}", "dim")
-            )
+        if waited := stragglers(group, names):
+            text = f"Finished group {group['name']}{_job_suffix(group)}: waited for {waited}"
+            blocks.append(Text(text, "dim"))
     blocks += [*_jobs(snapshot), _peers_table(snapshot, names), _members_table(snapshot)]
     return Group(*blocks, _arena(snapshot), _counters(snapshot))
-
-
-def _idle_notice(snapshot: Row) -> Iterator[Text]:
-    if not snapshot["groups"]:
-        yield Text(
-            "The local ranks have not formed a process group yet."
-            if snapshot["jobs"]
-            else "No process group is open on this machine.",
-            "dim",
-        )
 
 
 def _jobs(snapshot: Row) -> list[Text]:
@@ -124,10 +115,10 @@ def _jobs(snapshot: Row) -> list[Text]:
     jobs: dict[str, list[str]] = {}
     for row in snapshot["jobs"]:
         for participant in row["parties"]:
-            rank_count = f" ({participant['ranks']} ranks)" if participant["ranks"] != 1 else ""
-            jobs.setdefault(str(row["job"]), []).append(
-                f"{row['machine']} {participant['state']}{rank_count}"
-            )
+            text = f"{row['machine']} {participant['state']}"
+            if participant["ranks"] != 1:
+                text += f" ({participant['ranks']} ranks)"
+            jobs.setdefault(str(row["job"]), []).append(text)
     lines: list[Text] = []
     for job, participants in list(jobs.items())[:MAX_GROUPS]:
         members = [row for row in snapshot["teams"] if row["job"] == job]
@@ -140,9 +131,8 @@ def _team(job: str, members: list[Row]) -> Iterator[Text]:
     """List a Team's members with their batch sizes and speeds, followed by the last three that left."""
     yield Text.assemble((job, "bold"), f": step {max(row['step'] for row in members)}")
     departed = [row for row in members if row["phase"] in ("left", "lost")]
-    active = sorted(
-        (row for row in members if row not in departed), key=lambda row: (row["machine"], row["pid"])
-    )
+    active = [row for row in members if row not in departed]
+    active.sort(key=lambda row: (row["machine"], row["pid"]))
     for row in [*active[:20], *departed[-3:]]:
         status = f"{row['phase']} at step {row['step']}"
         if row in departed:
@@ -165,20 +155,12 @@ def peer_names(snapshot: Row) -> dict[str, str]:
     return {str(row["peer"]): str(row["name"]) for row in rows if row["peer"] and row["name"]}
 
 
-def _resource_usage(snapshot: Row) -> tuple[str, str, str]:
-    """Return the peer's uptime, resident memory and CPU time as text."""
-    process = snapshot["process"]
-    uptime = format_duration(snapshot["uptime_s"])
-    cpu = format_duration(process["cpu_s"])
-    return f"uptime {uptime}", format_bytes(process["rss_bytes"]), f"CPU time {cpu}"
-
-
 def _peer_panel(snapshot: Row) -> RenderableType:
-    me = snapshot["me"]
-    (uptime, memory, cpu) = _resource_usage(snapshot)
+    me, process = snapshot["me"], snapshot["process"]
     lines = [
-        f"pid {snapshot['process']['pid']} · frogzmq {me['version']} · protocol {snapshot['protocol']} · "
-        f"{uptime} · {memory} resident · {cpu} · python {me['python']}",
+        f"pid {process['pid']} · frogzmq {me['version']} · protocol {snapshot['protocol']} · "
+        f"uptime {format_duration(snapshot['uptime_s'])} · {format_bytes(process['rss_bytes'])} resident · "
+        f"CPU time {format_duration(process['cpu_s'])} · python {me['python']}",
         f"listening on {', '.join(me['endpoints']) or '-'}",
         f"publishing events on {snapshot['publishes']}",
         *rank_lines(snapshot["processes"]),
@@ -199,17 +181,17 @@ def rank_lines(processes: Iterable[Row]) -> list[str]:
             versions = f"torch {row['torch']} · python {row['python']} · frogzmq {row['version']}"
             pids_by_version.setdefault(versions, set()).add(row["pid"])
     return [
-        f"{len(pids)} rank process{'es' * (len(pids) > 1)}: {versions}"
+        f"{len(pids)} rank {'process' if len(pids) == 1 else 'processes'}: {versions}"
         for versions, pids in pids_by_version.items()
     ]
 
 
 def _peers_table(snapshot: Row, names: Names) -> RenderableType:
     def route_cell(row: Row) -> Text:
-        problem = spell_out_routes(describe_problem(row), names)
-        return Text(describe_route_with_reason(row, names)).append(
-            f"\n{problem}" if problem else "", "yellow"
-        )
+        cell = Text(describe_route_with_reason(row, names))
+        if problem := describe_problem(row):
+            cell.append(f"\n{spell_out_routes(problem, names)}", "yellow")
+        return cell
 
     columns: Columns = {
         "machine": _name,
@@ -221,12 +203,9 @@ def _peers_table(snapshot: Row, names: Names) -> RenderableType:
         "received/s": lambda row: format_bytes(row["received_bytes_per_s"]),
         "version": lambda row: f"{row['version']} (python {row['python']})",
     }
-    rows = snapshot["peers"]
-    return (
-        table(columns, rows, MAX_PEERS, title="Connections")
-        if rows
-        else Text("No other peer is known.", "dim")
-    )
+    if not snapshot["peers"]:
+        return Text("No other peer is known.", "dim")
+    return table(columns, snapshot["peers"], MAX_PEERS, title="Connections")
 
 
 def _members_table(snapshot: Row) -> RenderableType:
@@ -238,7 +217,7 @@ def _members_table(snapshot: Row) -> RenderableType:
     def rtt(row: Row) -> str:
         measured = format_duration(row["rtt_s"])
         estimate = format_duration(row["estimated_rtt_s"])
-        return f"~{estimate}" if measured == "-" != estimate else measured
+        return f"~{estimate}" if measured == "-" and estimate != "-" else measured
 
     def started(row: Row) -> str:
         started_at = row["started_s"] or 0
@@ -267,20 +246,15 @@ def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     yield Text.assemble((f"group {group['name']}", "bold"), summary, state_text(group))
     machines = " · ".join(f"{_name(host)} {ranks_text(host['ranks'])}" for host in group["hosts"])
     yield Text(f"  ranks: {machines or '-'}", "dim")
-    yield from _group_problems(group, names)
+    if group["error"]:
+        yield Text(f"  {group['error']}", "red")
+    if waited := stragglers(group, names):
+        yield Text(f"  waited for: {waited}")
     yield _ops_table(group, names)
     if group["mail"]["waiting"]:
         yield _messages_table(group["mail"])
-    for op in list(group["recent"])[: -MAX_RECENT - 1 : -1]:
+    for op in reversed(list(group["recent"])[-MAX_RECENT:]):
         yield Text(f"  completed op {op['seq']} {op['what']}: {arrivals(op, names)}", "dim")
-
-
-def _group_problems(group: Row, names: Names) -> Iterator[Text]:
-    if group["error"]:
-        yield Text(f"  {group['error']}", "red")
-    waited = stragglers(group, names)
-    if waited:
-        yield Text(f"  waited for: {waited}")
 
 
 def _job_suffix(group: Row) -> str:
@@ -304,10 +278,8 @@ def stragglers(group: Row, names: Names) -> str:
 def arrivals(op: Row, names: Names) -> str:
     """List an operation's contributions in order of arrival: ``0-1 here +0.2ms > 2-3 home-b +31ms``."""
     seen = sorted(op["observed"], key=lambda row: row["at_s"] or 0.0)
-    return (
-        " > ".join(f"{_ranks_and_machine(row, names)} +{format_duration(row['at_s'])}" for row in seen)
-        or "nothing yet"
-    )
+    entries = [f"{_ranks_and_machine(row, names)} +{format_duration(row['at_s'])}" for row in seen]
+    return " > ".join(entries) or "nothing yet"
 
 
 def _ranks_and_machine(row: Row, names: Names) -> str:
@@ -358,12 +330,13 @@ def _arena(snapshot: Row) -> Text:
     directories = ", ".join(str(location["directory"]) for location in arena["places"])
     line = Text(
         f"Shared memory (arena): {format_bytes(arena['leased_bytes'])} leased, {format_bytes(used)} used of "
-        "at most "
+        f"at most {format_bytes(arena['max_bytes'])}"
     )
-    line.append(format_bytes(arena["max_bytes"]) + (f" in {directories}" if directories else ""))
-    return line.append(
-        " (using a file, because shared memory was too small)" if arena["fallback"] else "", "yellow"
-    )
+    if directories:
+        line.append(f" in {directories}")
+    if arena["fallback"]:
+        line.append(" (using a file, because shared memory was too small)", "yellow")
+    return line
 
 
 def _counters(snapshot: Row) -> Text:
@@ -373,9 +346,8 @@ def _counters(snapshot: Row) -> Text:
         if isinstance(value, Mapping):
             shown = ", ".join(f"{key} {n}" for key, n in value.items())
         if value:
-            entries.append(
-                Text(f"{name.replace('_', ' ')} {shown}", "red" if name == INTERNAL_ERRORS else "")
-            )
+            style = "red" if name == INTERNAL_ERRORS else ""
+            entries.append(Text(f"{name.replace('_', ' ')} {shown}", style))
     return Text("Counters: ").append_text(Text(" · ").join(entries) if entries else Text("all zero"))
 
 

@@ -28,11 +28,10 @@ def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str
     """Print events in time order. With ``follow``, keep printing new ones until interrupted."""
     out = console()
     shown = set[LogEntry]()
-    batches = (
-        _poll_cluster(directory, machine)
-        if everywhere or machine
-        else _poll_log_file(state_dir(directory), follow)
-    )
+    if everywhere or machine:
+        batches = _poll_cluster(directory, machine)
+    else:
+        batches = _poll_log_file(state_dir(directory), follow)
     is_partial = everywhere and not machine and report_other_protocols(directory)
     with closing(batches):
         for entries in batches:
@@ -64,11 +63,8 @@ def _poll_log_file(directory: Path, follow: bool) -> Generator[set[LogEntry], No
     """
     entries = _read_entries(directory)
     size = -1  # differs from every real size, so the first poll reads the log again
-    if (
-        not entries
-        and not follow
-        and not any((directory / name).exists() for name in (CURRENT_FILE, ROTATED_FILE))
-    ):
+    has_log = any((directory / name).exists() for name in (CURRENT_FILE, ROTATED_FILE))
+    if not (entries or follow or has_log):
         raise ConfigError(
             f"There is no event log in {directory}. If the peer uses another runtime directory, select it "
             "with --runtime-dir or FROGZMQ_RUNTIME_DIR."
@@ -97,20 +93,16 @@ def _poll_cluster(directory: Path, name: str) -> Generator[set[LogEntry], None, 
         selected = find_machine(machines, name) if name else None
         if selected is not None:
             _require_responding(selected, rows.get(selected.peer, {}))
-        for row in rows.values() if selected is None else ():
-            if not row["answers"]:
-                print(
-                    f"frogzmq: Cannot get the events of {row['name']}, because its state is "
-                    f"{row['state']!r}.",
-                    file=sys.stderr,
-                )
+        for row in rows.values():
+            if selected is None and not row["answers"]:
+                text = f"Cannot get the events of {row['name']}, because its state is {row['state']!r}."
+                print(f"frogzmq: {text}", file=sys.stderr)
         names = {str(machine.peer): printable(machine.name) for machine in machines}
         while True:
+            sources = dict.fromkeys(local_entries, str(local.peer)) | feed.state.events
             yield {
                 entry.model_copy(update={"machine": names.setdefault(source, entry.machine)})
-                for entry, source in (
-                    dict.fromkeys(local_entries, str(local.peer)) | feed.state.events
-                ).items()
+                for entry, source in sources.items()
                 if selected is None or source == selected.peer
             }
             feed.read(POLL_INTERVAL_S)

@@ -94,22 +94,19 @@ class FabricState:
     @property
     def _links(self) -> dict[str, LinkReport]:
         """The state of each other machine as the local peer reports it, by peer id."""
-        return (
-            {link.peer: link for link in self._machines[self.local_peer].report.links}
-            if self.local_peer
-            else {}
-        )
+        if not self.local_peer:
+            return {}
+        return {link.peer: link for link in self._machines[self.local_peer].report.links}
 
     @property
     def _responding(self) -> dict[str, MachineState]:
         """The machines that have reported recently and that the local peer does not consider gone."""
         gone = {peer for peer, link in self._links.items() if link.state in UNREACHABLE_STATES}
-        fresh = (
-            (peer, machine)
+        return {
+            peer: machine
             for peer, machine in self._machines.items()
-            if self.now - machine.received_at < REPORT_TIMEOUT_S
-        )
-        return {peer: machine for peer, machine in fresh if peer not in gone}
+            if self.now - machine.received_at < REPORT_TIMEOUT_S and peer not in gone
+        }
 
     @property
     def is_complete(self) -> bool:
@@ -168,9 +165,10 @@ class FabricState:
         """Return a machine's overview row. It has load figures only if the machine is responding."""
         known = self._machines.get(peer)
         responding = peer in responding_machines
+        link_name = link.name if link and link.name else peer
         row: Row = {
             "peer": peer,
-            "name": known.name if known else (link and link.name) or peer,
+            "name": known.name if known else link_name,
             "state": "up",
             "here": peer == self.local_peer,  # whether this is the local machine
             "answers": responding,  # whether the machine is responding
@@ -180,17 +178,14 @@ class FabricState:
         }
         if known is not None and responding:
             report = known.report
-            return (
-                row
-                | report.load.model_dump()
-                | {
-                    "rtt_s": link and link.rtt_s,
-                    "counters": report.counters,
-                    "history": list(known.rates),
-                    # `way` is the type of route, and is empty if there is no connection.
-                    "links": [peer_link.model_dump() for peer_link in report.links if peer_link.way],
-                }
-            )
+            row |= report.load.model_dump()
+            return row | {
+                "rtt_s": link.rtt_s if link else None,
+                "counters": report.counters,
+                "history": list(known.rates),
+                # `way` is the type of route, and is empty if there is no connection.
+                "links": [peer_link.model_dump() for peer_link in report.links if peer_link.way],
+            }
         if link is not None and link.state not in ("up", "alive", "slow"):
             return row | {"state": link.state, "reason": link.reason}
         reason = f"no report for {self.now - known.received_at:.0f} s" if known else "no report yet"
@@ -210,20 +205,17 @@ class FabricState:
                 group for reports in groups.values() for group in reports.values() if group.job == name
             ]
             rates = [row["steps_per_s"] for row in rows if row["steps"]]
+            elapsed = [row["elapsed_s"] for row in rows] + [group.elapsed_s for group in job_groups]
+            hosts = {host.peer for group in job_groups for host in group.hosts}
             job = {
                 "name": name,
                 "steps": max(row["steps"] for row in rows),
                 "steps_per_s": median(rates or [0.0]),
-                "elapsed_s": max(
-                    [row["elapsed_s"] for row in rows] + [group.elapsed_s for group in job_groups]
-                ),
+                "elapsed_s": max(elapsed),
                 "left_s": median([row["left_s"] for row in rows if row["left_s"]] or [0.0]),
                 "ops_done": sum({group.gid: group.ops_done for group in job_groups}.values()),
                 "error": next((group.error for group in job_groups if group.error), ""),
-                "peers": sorted(
-                    {row["peer"] for row in rows}
-                    | {host.peer for report in job_groups for host in report.hosts}
-                ),
+                "peers": sorted(hosts | {row["peer"] for row in rows}),
                 "processes": sorted(rows, key=lambda row: (row["rank"] or 0, row["machine"], row["pid"])),
             }
             jobs.append(job | _training_fields(job["processes"]))
@@ -349,14 +341,14 @@ def _training_fields(processes: list[Row]) -> Row:
     warnings += [f"{_process_name(row)}: {row['advice']}" for row in processes if row["advice"]]
     if not math.isfinite(float(latest.get(LOSS, 0.0))):
         warnings.insert(0, f"The loss is {latest[LOSS]}.")
+    speedup = max((row["speedup"] for row in processes if row["state"] == "training"), default=0)
     return {
         "epoch": furthest["epoch"],
         "total_steps": furthest["total_steps"],
         "loss": latest.pop(LOSS, None),
         "metrics": dict(sorted(latest.items())),
         "members": sum(row["member"] for row in processes),
-        "speedup": max((row["speedup"] for row in processes if row["state"] == "training"), default=0)
-        or None,
+        "speedup": speedup or None,
         "checkpoint_errors": [
             f"{_process_name(row)}: {row['checkpoint_error']}" for row in processes if row["checkpoint_error"]
         ],
@@ -383,15 +375,9 @@ def _process_row(
     largest = max(
         memberships, key=lambda membership: sum(len(host.ranks) for host in membership[0].hosts), default=None
     )
-    # How long others waited for this rank. Only remote machines include the transfer time, so take the
-    # maximum.
-    waited = [
-        max(
-            group_report.waited_for_s.get(rank_report.rank, 0.0)
-            for group_report in groups[group.gid].values()
-        )
-        for group, rank_report in memberships
-    ]
+    waited_for_s: float = 0
+    for group, own in memberships:  # Only remote machines include the transfer time, so take the maximum.
+        waited_for_s += max(report.waited_for_s.get(own.rank, 0.0) for report in groups[group.gid].values())
     stalled = is_overdue(process.steps_per_s, process.told_s_ago)  # the age of its last progress report
     return process.model_dump(exclude={"job", "told_s_ago"}) | {
         "peer": peer,
@@ -401,6 +387,6 @@ def _process_row(
         "left_s": 0.0 if stalled else process.left_s,
         "elapsed_s": process.elapsed_s + process.told_s_ago,
         "waiting_share": process.waiting_share if process.steps_per_s and not stalled else None,
-        "waited_for_s": sum(waited),
+        "waited_for_s": waited_for_s,  # how long others waited for this rank
         "grouped_s": largest[0].elapsed_s if largest else 0.0,  # elapsed time of its largest process group
     }

@@ -26,10 +26,11 @@ class FabricFeed:
 
     def follow_curves(self, enabled: bool) -> None:
         """Start or stop receiving the history of the training metrics, which costs additional traffic."""
-        if enabled != self._has_curves:
-            socket = self._subscriber.socket
-            (socket.subscribe if enabled else socket.unsubscribe)("curves")
-            self._has_curves = enabled
+        if enabled and not self._has_curves:
+            self._subscriber.socket.subscribe("curves")
+        elif self._has_curves and not enabled:
+            self._subscriber.socket.unsubscribe("curves")
+        self._has_curves = enabled
 
     def read(self, seconds: float = 0.0) -> FabricState:
         """Apply all pending messages, and those that arrive within ``seconds``."""
@@ -47,7 +48,9 @@ class FabricFeed:
 
         This returns immediately if the local peer does not publish, for example because it is not running.
         """
-        deadline = time.monotonic() + FIRST_REPORTS_TIMEOUT_S * (self._directory / PUB_SOCKET).exists()
+        if not (self._directory / PUB_SOCKET).exists():
+            return self.read()
+        deadline = time.monotonic() + FIRST_REPORTS_TIMEOUT_S
         while not self.read().is_complete and time.monotonic() < deadline:
             self._subscriber.socket.poll(100)
         return self.state

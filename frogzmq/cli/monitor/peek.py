@@ -66,9 +66,8 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
             answers.append(peer.receipts())
     difference = first_difference([answer["receipts"] for answer in answers])
     if as_json:
-        print(
-            json.dumps({"peers": answers, "difference": asdict(difference) if difference else None}, indent=2)
-        )
+        report = {"peers": answers, "difference": asdict(difference) if difference else None}
+        print(json.dumps(report, indent=2))
         return difference
     out = console()
     for answer in answers:
@@ -76,7 +75,8 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
         # "left_off" counts the older receipts that did not fit into the peer's reply.
         skipped = answer["left_off"] + max(0, len(rows) - MAX_ROWS)
         title = f"Receipts of peer {answer['me']['name']}"
-        title += f" (the latest {MAX_ROWS}; {skipped} earlier ones not shown)" if skipped else ""
+        if skipped:
+            title += f" (the latest {MAX_ROWS}; {skipped} earlier ones not shown)"
         out.print(table(RECEIPT_COLUMNS, rows[-MAX_ROWS:], MAX_ROWS, title=title))
     if difference is not None:
         out.print(Text(f"Receipts differ: {difference.text}", style="red"))
@@ -124,7 +124,8 @@ class LiveSnapshot:
         stale = any(group["ops_in_flight"] or group["mail"]["waits"] for group in self.state["groups"])
         for topic, message in self._subscriber.pending_events():
             self._last_message_at = time.monotonic()
-            stale |= topic != "counters" or self._apply_counters(message)
+            if topic != "counters" or self._apply_counters(message):
+                stale = True
         return stale or time.monotonic() - self._last_message_at > PUBLISH_TIMEOUT_S
 
     def _apply_counters(self, counters: dict[str, Any]) -> bool:
@@ -155,7 +156,8 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
     from frogzmq.cli.monitor.worker_jobs import WorkerJobs
 
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
-        if not (once or as_json) and _is_terminal():
+        is_interactive = not (once or as_json) and sys.stdout.isatty() and sys.stdin.isatty()
+        if is_interactive and not console().is_dumb_terminal:
             from frogzmq.cli.monitor.terminal import PeekApp
 
             with suppress(KeyboardInterrupt):
@@ -183,7 +185,3 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
                     for _ in range(slices := math.ceil(interval_s)):
                         live.pause(interval_s / slices)
                         feed.read()
-
-
-def _is_terminal() -> bool:
-    return sys.stdout.isatty() and sys.stdin.isatty() and not console().is_dumb_terminal

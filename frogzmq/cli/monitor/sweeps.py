@@ -60,8 +60,9 @@ class SweepFeed:
             sweeps = self._sweeps
         if any(map(_may_change, sweeps)):
             self._is_wanted.set()
-        sweep = min(sweeps, key=lambda each: each.full_name != name, default=None)
-        return {"names": [each.full_name for each in sweeps], "sweep": sweep and self._sweep_row(sweep)}
+        sweep = min(sweeps, key=lambda recent: recent.full_name != name, default=None)
+        names = [recent.full_name for recent in sweeps]
+        return {"names": names, "sweep": self._sweep_row(sweep) if sweep else None}
 
     def _sweep_row(self, sweep: Sweep) -> Row:
         lines = sweep.lines
@@ -134,7 +135,8 @@ class SweepFeed:
 
 
 def has_permanent_peer(directory: Path) -> bool:
-    """``open_cluster`` would start a missing peer, keep a temporary one running, or replace an older one."""
+    """Return whether the peer stays between jobs and has this protocol. Raise if none is running."""
+    # `open_cluster` would start a missing peer, keep a temporary one running, or replace an older one.
     with PeerQuery(directory) as peer:
         return peer.protocol == PROTOCOL and not peer.welcome.ephemeral
 

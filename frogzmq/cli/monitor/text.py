@@ -19,7 +19,7 @@ from frogzmq.cli.formatting import Columns, Row, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.relevance import shown_metrics, shown_waits
-from frogzmq.text import format_duration
+from frogzmq.text import format_duration, inflect, plural
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6
@@ -57,12 +57,12 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     jobs = _selected_jobs(overview, choice)
     machines = sorted(overview["machines"], key=SORT_KEYS[choice.sort])
     selected = next((row for row in machines if row["peer"] == choice.peer), None)
+    blocks: list[RenderableType] = []
+    for job in jobs:
+        blocks += _job(job, shown_waits(job, overview), width)
     if jobs and jobs[0]["name"] == choice.job:
         machines = [row for row in machines if row["peer"] in jobs[0]["peers"]]
-    blocks: list[RenderableType] = [
-        line for job in jobs for line in _job(job, shown_waits(job, overview), width)
-    ]
-    if not (jobs and jobs[0]["name"] == choice.job):
+    else:
         blocks += [line for job in overview.get("worker_jobs", ()) for line in _worker_job(job, width)]
     blocks = blocks or [Text("No job is reporting. To list the jobs on workers, run `frogzmq jobs`.", "dim")]
     for job in jobs:
@@ -77,7 +77,7 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     if selected is not None:
         blocks += [_title(f"Links of {selected['name']}"), *_links(selected), draw_details(overview, choice)]
     events = [event for event in overview["events"] if selected is None or event["peer"] == choice.peer]
-    return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MAX_EVENTS - 1 : -1]))
+    return Group(*blocks, _title("Events (latest first)"), *map(event_line, reversed(events[-MAX_EVENTS:])))
 
 
 def draw_details(overview: Row, choice: ViewChoice) -> RenderableType:
@@ -113,8 +113,7 @@ def _title(text: str) -> Text:
 def _training(job: Row, width: int) -> Iterator[Text]:
     """Yield a job's progress, its latest metrics, and its checkpoint errors and warnings."""
     rate = job["steps_per_s"]
-    size, unit = (job["members"], "member") if job["members"] else (len(job["peers"]), "machine")
-    size_text = f"{size} {unit}{'s' * (size != 1)}"
+    size_text = plural(job["members"], "member") if job["members"] else plural(len(job["peers"]), "machine")
     step = f"step {job['steps']}" + (f"/{job['total_steps']}" if job["total_steps"] else "")
     epoch = [] if job["epoch"] is None else [f"epoch {job['epoch']}"]
     pace = f"{format_duration(1 / rate)} per step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
@@ -139,9 +138,8 @@ def _training(job: Row, width: int) -> Iterator[Text]:
 
 
 def _worker_job(job: Row, width: int) -> Iterator[Text]:
-    heading = Text.assemble(
-        (f"job {job['name']}", "bold"), f": {job['state']} on {', '.join(job['machines'])}"
-    )
+    machines = ", ".join(job["machines"])
+    heading = Text.assemble((f"job {job['name']}", "bold"), f": {job['state']} on {machines}")
     facts = [] if job["step"] is None else [f"step {job['step']}"]
     facts += [f"{name} {_metric_text(value)}" for name, value in job["metrics"].items()]
     return _wrap([heading, *map(Text, facts)], width)
@@ -172,21 +170,17 @@ def _job(job: Row, blockers: list[Row], width: int) -> Iterator[Text]:
     for _, same_reason in groupby(blockers, key=lambda row: (row["group"], row["why"])):
         rows = list(same_reason)
         row, names = rows[0], ", ".join(dict.fromkeys(row["machine"] for row in rows))
-        blocking_ranks = f"rank{'s' * (len(rows) > 1)} {ranks_text(row['rank'] for row in rows)} on {names}"
-        yield Text(
-            f"  waiting {format_duration(row['for_s'])} for {blocking_ranks}: {row['why']}",
-            "yellow" * row["absent"],
-        )
+        ranks = f"{inflect(len(rows), 'rank')} {ranks_text(row['rank'] for row in rows)}"
+        style = "yellow" if row["absent"] else ""
+        yield Text(f"  waiting {format_duration(row['for_s'])} for {ranks} on {names}: {row['why']}", style)
         yield Text(f"    blocking {_op_name(row['op'], row['what'])} on {', '.join(row['waiters'])}")
     slowest = max(job["processes"], key=lambda row: row["waited_for_s"])
     # An idle member of a team waits for all others, which does not make them slow.
     has_idle = any(row["member"] and row["speed"] and not row["share"] for row in job["processes"])
     if not (blockers or has_idle) and slowest["waited_for_s"] > 0.05 * slowest["grouped_s"]:
         straggler = f"rank {slowest['rank']} on {slowest['machine']}"
-        yield Text(
-            f"  slowest: {straggler} delayed the others by {format_duration(slowest['waited_for_s'])} in "
-            "total"
-        )
+        delay = format_duration(slowest["waited_for_s"])
+        yield Text(f"  slowest: {straggler} delayed the others by {delay} in total")
 
 
 def _op_name(seq: int, what: str) -> str:
@@ -203,7 +197,8 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
     has_gpus = any(row.get("gpus") for row in machines)
     # The machine names and the history share the width that the other columns (about 60 characters) leave.
     name_width = min(max((len(row["name"]) for row in machines), default=0) + 1, max(width - 66, 8))
-    history_width = min(max(width - max(name_width, 7) - 60 - 6 * has_gpus, 0), 30)
+    other_width = 66 if has_gpus else 60
+    history_width = min(max(width - max(name_width, 7) - other_width, 0), 30)
     load_columns: dict[str, Callable[[Row], str]] = {
         "CPU": lambda row: "-" if row["cpu"] is None else f"{row['cpu']:.0%}",
         "mem": lambda row: f"{row['memory_bytes'] / max(row['memory_total_bytes'], 1):.0%}",
@@ -216,7 +211,7 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
     }
     shown = {"GPU": has_gpus, "history": history_width >= len("history")}
     columns: Columns = {
-        "machine": lambda row: _shorten(row["name"], name_width - 1) + "*" * row["here"],
+        "machine": lambda row: _shorten(row["name"], name_width - 1) + ("*" if row["here"] else ""),
         "state": state_text,
         **{title: if_responding(cell) for title, cell in load_columns.items() if shown.get(title, True)},
     }
@@ -225,15 +220,11 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
     if len(sites) > 1:
         yield Text(f"Sites: {describe_sites(sites)}")
     for row in machines:
-        if row["reason"]:
-            yield Text(
-                row["reason"] if row["name"] in row["reason"] else f"{row['name']}: {row['reason']}", "yellow"
-            )
-        if row.get("counters", {}).get(INTERNAL_ERRORS):
-            yield Text(
-                f"{row['name']}: {row['counters'][INTERNAL_ERRORS]} internal error(s). See its peer.log.",
-                "red",
-            )
+        name, reason = row["name"], row["reason"]
+        if reason:
+            yield Text(reason if name in reason else f"{name}: {reason}", "yellow")
+        if errors := row.get("counters", {}).get(INTERNAL_ERRORS):
+            yield Text(f"{name}: {plural(errors, 'internal error')}. See its peer.log.", "red")
 
 
 def _links(machine: Row) -> Iterator[RenderableType]:
@@ -295,9 +286,8 @@ def event_line(event: Row, time_format: str = "%H:%M:%S") -> Text:
 def _table(columns: Columns, rows: list[Row]) -> Table:
     table = Table(box=None, pad_edge=False)
     for title in columns:
-        table.add_column(
-            title, justify="left" if title in ("machine", "state", "history") else "right", no_wrap=True
-        )
+        is_text = title in ("machine", "state", "history")
+        table.add_column(title, justify="left" if is_text else "right", no_wrap=True)
     for row in rows:
         cells = [cell(row) for cell in columns.values()]
         table.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
@@ -311,7 +301,9 @@ def _shorten(name: str, max_chars: int) -> str:
 
 def _mbit(bytes_per_s: float) -> str:
     rate = bytes_per_s * 8 / 1e6
-    return f"{rate:.{0 if rate >= 100 else 1 if rate >= 1 else 2}f}"
+    if rate >= 100:
+        return f"{rate:.0f}"
+    return f"{rate:.1f}" if rate >= 1 else f"{rate:.2f}"
 
 
 def _sparkline(rates: list[float]) -> str:

@@ -137,10 +137,8 @@ class PageRequest(BaseHTTPRequestHandler):
             name, content_type = STATIC_FILES[path]
             self._respond(f"{content_type}; charset=utf-8", (files(__package__) / "page" / name).read_bytes())
         elif path == "/metrics":
-            self._respond(
-                CONTENT_TYPE_PLAIN_0_0_4,
-                generate_latest(FabricMetrics(self.server.latest.wait_for_next(None))),
-            )
+            metrics = FabricMetrics(self.server.latest.wait_for_next(None))
+            self._respond(CONTENT_TYPE_PLAIN_0_0_4, generate_latest(metrics))
         elif path == "/sweeps":
             sweeps = self.server.sweeps.describe(dict(parse_qsl(query)).get("name", ""))
             self._respond("application/json", json.dumps(sweeps).encode())
@@ -281,20 +279,15 @@ class FabricMetrics(Collector):
         ranks = []
         for row in self._overview["machines"]:
             labels = {"machine": row["name"], "peer": row["peer"]}
-            machines.append(
-                row.get("counters", {}) | row | labels | {"uplink_bytes": row.get("uplink", 0) / 8 or None}
-            )
+            uplink = {"uplink_bytes": row.get("uplink", 0) / 8 or None}
+            machines.append(row.get("counters", {}) | row | labels | uplink)
             gpus += [gpu | labels | {"gpu": number} for number, gpu in enumerate(row.get("gpus", ()))]
             links += [link | labels | {"to": link["name"], "to_peer": link["peer"]} for link in row["links"]]
         for job in self._overview["jobs"]:
-            blocked_times = [
-                row["for_s"]
-                for row in self._overview["waiting"]
-                if row["job"] == job["name"] and row["absent"]
-            ]
+            waits = [row for row in self._overview["waiting"] if row["job"] == job["name"] and row["absent"]]
             name = {"training": job["name"]}
             derived = {key: job[key] or None for key in ("left_s", "total_steps", "members")}
-            derived["blocked_s"] = max(blocked_times, default=0)
+            derived["blocked_s"] = max((row["for_s"] for row in waits), default=0)
             derived["checkpoint_failing"] = bool(job["checkpoint_errors"])
             jobs.append(job | name | derived)
             logged += [name | {"name": key, "value": value} for key, value in job["metrics"].items()]

@@ -61,7 +61,7 @@ class WorkerJobs:
 
 
 def _row(job: Job) -> Row:
-    """Leave out arguments and messages, because the web page has no password."""
+    """Describe a job without its arguments and messages, because the web page has no password."""
     metrics = latest_metrics(job)
     return {
         "name": job.full_name,

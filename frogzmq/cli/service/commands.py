@@ -6,7 +6,6 @@ import os
 import re
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -31,8 +30,8 @@ from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
 from frogzmq.platform import local_socket, processes
 from frogzmq.platform.files import current_user, make_private_dir
-from frogzmq.remote.worker.lock import exclusive
 from frogzmq.remote.worker.settings import Policy, describe_allowed
+from frogzmq.runtime.upgrade import has_worker
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.reports import printable
 
@@ -164,7 +163,8 @@ def status(
     The exit code is 1 if an installed service is not running, or if none is installed.
     """
     states = []
-    for unit in [WORKER_UNIT_NAME] if worker else [UNIT_NAME, WORKER_UNIT_NAME]:
+    units = [WORKER_UNIT_NAME] if worker else [UNIT_NAME, WORKER_UNIT_NAME]
+    for unit in units:
         name = short_name(unit)
         if not os.path.lexists(unit_path(unit)):
             print(f"{name} is not installed.")
@@ -221,12 +221,9 @@ def _unit_texts(variables: dict[str, str | None], worker: bool) -> dict[str, str
     command = [*module_command("frogzmq"), "service", "run"]
     units = {UNIT_NAME: systemd.unit_text(command, variables)}
     if worker:
-        copied = {
-            name: value for name, value in sorted(environment().items()) if WORKER_VARIABLE.fullmatch(name)
-        }
-        units[WORKER_UNIT_NAME] = systemd.unit_text(
-            [*command, "--worker"], variables | copied, WORKER_UNIT_NAME
-        )
+        env = environment()
+        variables = variables | {name: env[name] for name in sorted(env) if WORKER_VARIABLE.fullmatch(name)}
+        units[WORKER_UNIT_NAME] = systemd.unit_text([*command, "--worker"], variables, WORKER_UNIT_NAME)
     return units
 
 
@@ -382,7 +379,7 @@ def _start_with_worker(runtime: Path | None) -> None:
         )
         return
     systemctl("stop", WORKER_UNIT_NAME)
-    other_is_running = _has_worker(_directory(runtime))
+    other_is_running = has_worker(_directory(runtime), environment())
     try:
         _start(runtime)
     finally:
@@ -403,12 +400,6 @@ def _start_with_worker(runtime: Path | None) -> None:
         f"The worker is running (pid {systemd.main_pid(WORKER_UNIT_NAME)}). Its log: journalctl --user -u "
         f"frogzmq-worker\nMachines that may run any code as this user: {printable(allowed)}"
     )
-
-
-def _has_worker(directory: Path) -> bool:
-    with suppress(ConfigError), exclusive(state_dir(directory)):
-        return False
-    return True
 
 
 def _worker_is_busy() -> bool:

@@ -64,7 +64,7 @@ WantedBy=default.target
 
 
 def unit_text(command: Sequence[str], variables: Mapping[str, str | None], unit: str = UNIT_NAME) -> str:
-    """The text of the peer's or the worker's unit file.
+    """Return the text of the peer's or the worker's unit file.
 
     Args:
         command: The absolute path of the executable, and its arguments.
@@ -121,7 +121,7 @@ def systemctl(*arguments: str) -> str:
 
 
 def main_pid(unit: str = UNIT_NAME) -> int:
-    """The process id of the service, or 0 if it is not running."""
+    """Return the process id of the service, or 0 if it is not running."""
     text = _property("MainPID", unit)
     return int(text) if text.isdigit() else 0
 
@@ -132,7 +132,7 @@ def has_exited(unit: str = UNIT_NAME) -> bool:
 
 
 def status(unit: str = UNIT_NAME) -> str:
-    """The state of the service and the end of its log."""
+    """Return the state of the service and the end of its log."""
     return _run("systemctl", "--user", "status", "--no-pager", "--full", unit, check=False)
 
 
