@@ -126,7 +126,7 @@ def _source_address(family: int, target: tuple[str, int]) -> str:
 
 
 def interface_addresses() -> list[InterfaceAddress]:
-    """All IP addresses of interfaces that are up or whose state is unknown, in the system's order."""
+    """Return the IP addresses of interfaces that are up or whose state is unknown, in the system's order."""
     states = _interface_states()
     return [
         InterfaceAddress(interface, row.address.partition("%")[0], row.netmask)
@@ -177,9 +177,8 @@ def order_addresses(preferred: Sequence[str], available: Sequence[InterfaceAddre
 
 
 def _sort_key(row: InterfaceAddress) -> tuple[bool, bool]:
-    return row.interface.startswith(CONTAINER_INTERFACE_PREFIXES), ipaddress.ip_address(
-        row.address
-    ).version == 6
+    is_ipv6 = ipaddress.ip_address(row.address).version == 6
+    return row.interface.startswith(CONTAINER_INTERFACE_PREFIXES), is_ipv6
 
 
 def is_dialable(address: str) -> bool:
@@ -236,12 +235,8 @@ class Routes:
             return Route()
         source = _source_address(_FAMILIES[ip.version], (host, _DISCARD_PORT))
         network, route = self._interfaces.get(source, (None, Route()))
-        same_subnet = (
-            network is not None
-            and ip in network
-            and not route.interface.startswith(CONTAINER_INTERFACE_PREFIXES)
-        )
-        return replace(route, same_subnet=same_subnet)
+        is_bridge = route.interface.startswith(CONTAINER_INTERFACE_PREFIXES)
+        return replace(route, same_subnet=network is not None and ip in network and not is_bridge)
 
 
 def _interface_route(interface: str, stats: Any) -> Route:
@@ -249,15 +244,9 @@ def _interface_route(interface: str, stats: Any) -> Route:
     if stats is None:
         return Route(interface, tunnel=interface.startswith(TUNNEL_INTERFACE_PREFIXES))
     flags = getattr(stats, "flags", "").split(",")
-    virtual = stats.speed == VIRTUAL_MBPS
+    speed = 0.0 if stats.speed == VIRTUAL_MBPS else stats.speed * 1e6
     tunnel = "pointopoint" in flags or interface.startswith(TUNNEL_INTERFACE_PREFIXES)
-    return Route(
-        interface,
-        same_subnet=False,
-        tunnel=tunnel,
-        mtu=stats.mtu,
-        speed=0.0 if virtual else stats.speed * 1e6,
-    )
+    return Route(interface, same_subnet=False, tunnel=tunnel, mtu=stats.mtu, speed=speed)
 
 
 def tcp_endpoint(address: str, port: int) -> str:

@@ -271,10 +271,11 @@ def _as_seed(value: object) -> object:
 
     The input may omit ``tcp://``.
     """
-    match = _SEED.fullmatch(value) if isinstance(value, str) else None
+    text = value if isinstance(value, str) else ""
+    match = _SEED.fullmatch(text)
     if match is not None and 0 < int(match[2]) < 1 << 16:
         return f"tcp://{match[1]}:{match[2]}" + (f"/{match[3].lower()}" if match[3] else "")
-    address, slash, key = value.removeprefix("tcp://").partition("/") if isinstance(value, str) else ("",) * 3
+    address, slash, key = text.removeprefix("tcp://").partition("/")
     if slash and _SEED.fullmatch(address):
         raise ValueError(
             f"tcp://{address}/ followed by the other machine's public key instead of "
@@ -474,9 +475,8 @@ def load_config(path: Path | None = None, env: Mapping[str, str] | None = None) 
         for key in ("arena_dir", "store_dir"):
             directory = values.get(key)
             if isinstance(directory, str) and directory:
-                values[key] = os.fspath(
-                    path.absolute().parent / expand_path(directory, env, f"{path}: {key}")
-                )
+                expanded = expand_path(directory, env, f"{path}: {key}")
+                values[key] = os.fspath(path.absolute().parent / expanded)
     if env.get("FROGZMQ_LOG_LEVEL"):
         values["log_level"] = _choice("FROGZMQ_LOG_LEVEL", env["FROGZMQ_LOG_LEVEL"], get_args(LogLevel))
     return as_settings(str(path), values, PeerConfig)
@@ -598,13 +598,15 @@ _BOOLEANS |= {"0": False, "false": False, "no": False, "off": False, "": False}
 
 def _bool_option(name: str, argument: bool | None, env: Mapping[str, str]) -> bool:
     """Resolve a boolean option from ``argument``, then from its environment variable. Defaults to False."""
-    if argument is not None and not isinstance(argument, bool):
+    if isinstance(argument, bool):
+        return argument
+    if argument is not None:
         raise ConfigError(f"{name}: {argument!r} is not allowed. It must be True or False.")
     variable = f"FROGZMQ_{name.upper()}"
     value = env.get(variable, "").strip().lower()
-    if argument is None and value not in _BOOLEANS:
+    if value not in _BOOLEANS:
         raise ConfigError(f"{variable}: Unknown value {value!r}. Use 1 or 0.")
-    return _BOOLEANS[value] if argument is None else argument
+    return _BOOLEANS[value]
 
 
 def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
@@ -625,7 +627,9 @@ def _suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:
     """
     by_suffix = {known_name.removeprefix(prefix).lower(): known_name for known_name in known}
     matches = difflib.get_close_matches(name.removeprefix(prefix).lower(), by_suffix, n=1, cutoff=0.5)
-    return f" (did you mean {by_suffix[matches[0]] if prefix else repr(matches[0])}?)" if matches else ""
+    if not matches:
+        return ""
+    return f" (did you mean {by_suffix[matches[0]] if prefix else repr(matches[0])}?)"
 
 
 # ------------------------------------------------- directories, for this process's environment

@@ -114,12 +114,11 @@ class KnownHost(_StoredModel):
         if not self.name_version:
             name, self.name = self.name, name
         names = dict.fromkeys([name, *self.other_names])
-        self.other_names = [other_name for other_name in names if other_name not in ("", self.name)][
-            : limits.HOST_NAMES
-        ]
+        former = [other for other in names if other not in ("", self.name)]
+        self.other_names = former[: limits.HOST_NAMES]
 
     def record(self) -> HostRecord:
-        """The part of this entry that is replicated to other machines."""
+        """Return the part of this entry that is replicated to other machines."""
         return HostRecord(
             key=self.key,
             name=self.name[: limits.HOST_NAME_CHARS],
@@ -227,13 +226,8 @@ class KnownHosts:
         try:
             return KnownHostsData.model_validate(document)
         except ValidationError as error:
-            text = explain(
-                f"{self.path} is not a valid list of known machines",
-                error.errors()[0],
-                KnownHostsData,
-                document,
-            )
-            raise ConfigError(text) from None
+            source = f"{self.path} is not a valid list of known machines"
+            raise ConfigError(explain(source, error.errors()[0], KnownHostsData, document)) from None
 
     @contextmanager
     def edit(self) -> Iterator[KnownHostsData]:

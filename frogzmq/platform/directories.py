@@ -18,7 +18,7 @@ def native_runtime_dir() -> Path | None:
 
 
 def native_state_dir() -> Path | None:
-    """Like ``native_runtime_dir``, for files that must survive a reboot."""
+    """Return the system's per-user directory for files that must survive a reboot, or None on Linux."""
     if sys.platform == "linux":
         return None
     else:

@@ -322,7 +322,7 @@ def remove_while_open(path: Path) -> None:
 
 
 def _retry_while_busy(operation: Callable[[], None]) -> None:
-    """Windows refuses to rename, replace or delete a file while another program has it open."""
+    # Windows refuses to rename, replace or delete a file while another program has it open.
     deadline = time.monotonic() + BUSY_TIMEOUT_S
     while True:
         try:
@@ -343,7 +343,7 @@ def lock(fd: int, timeout_s: float) -> bool:
 
 
 def lock_for_process(fd: int, timeout_s: float) -> bool:
-    """Like ``lock``, but forked children do not share the lock, and it may not exclude other threads.
+    """Take a lock that forked children do not share. Unlike ``lock``, it may not exclude other threads.
 
     The file must be open for writing. The two kinds of lock may not exclude each other.
     """

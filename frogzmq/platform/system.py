@@ -89,7 +89,7 @@ def windows_firewall_command(ports: Sequence[int]) -> str:
 
 
 def _running_program() -> Path:
-    """A framework build of Python replaces ``sys.executable`` with another program when it starts."""
+    """Return this process's program. In a framework build of Python, that is not ``sys.executable``."""
     import psutil
 
     try:

@@ -65,7 +65,7 @@ def ask(address: Path, timeout_s: float = ANSWER_TIMEOUT_S) -> BeaconAnswer | No
 
 
 def ask_until_settled(address: Path) -> BeaconAnswer | None:
-    """Like ``ask``, but give a peer that is restarting or stopping ``ANSWER_TIMEOUT_S`` to finish."""
+    """Ask a beacon, and give a peer that is restarting or stopping ``ANSWER_TIMEOUT_S`` to finish."""
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     answer = ask(address)
     while answer is not None and answer.directory is None and time.monotonic() < deadline:

@@ -157,7 +157,7 @@ class ControlConnection(Closable):
             )
             detail = f"The last one {failure}" if failure else advice
             if scoped := directories.running_scoped_peers():
-                options = " or ".join(f"--runtime-dir {each}" for each in scoped)
+                options = " or ".join(f"--runtime-dir {directory}" for directory in scoped)
                 detail += f" To select the temporary peer of a running job, pass {options}."
             raise NoPeerRunning(f"No peer is running in {self.directory}. {detail}") from None
         except OSError as error:
@@ -168,9 +168,8 @@ class ControlConnection(Closable):
             for datagram in local.encode_json(message):
                 self._socket.send(datagram)
         except OSError as error:
-            raise self._exit_error(
-                local.stop_reason(unread_datagrams(self._socket)) or error.strerror
-            ) from None
+            reason = local.stop_reason(unread_datagrams(self._socket)) or error.strerror
+            raise self._exit_error(reason) from None
 
     def _request(self, message: local.Json, reply_type: type[ReplyT]) -> ReplyT:
         """Send a request and return the first reply of type ``reply_type``."""
@@ -229,7 +228,7 @@ class ControlConnection(Closable):
 
 
 def unread_datagrams(sock: local_socket.Connection) -> list[bytes]:
-    """The datagrams that a peer sent before it closed the connection. Call it only after sending failed."""
+    """Return what a peer sent before it closed the connection. Call it only after sending failed."""
     datagrams: list[bytes] = []
     for _ in range(2):
         try:

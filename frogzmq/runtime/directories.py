@@ -75,10 +75,11 @@ def scoped_directory(env: Mapping[str, str], explicit: Path | None = None) -> Pa
 def create_scoped(path: Path) -> Path:
     """Create a ``scoped_directory``, and delete those of this node's earlier jobs."""
     create(path.parent, _TEMPORARY)
-    for old in [] if path.is_dir() else path.parent.glob(f"{_host_tag()}-slurm-*"):
-        with suppress(OSError):
-            if old.stat().st_mtime < time.time() - SCOPED_RETENTION_S and not is_listening(old):
-                files.remove_tree(old)
+    if not path.is_dir():
+        for old in path.parent.glob(f"{_host_tag()}-slurm-*"):
+            with suppress(OSError):
+                if old.stat().st_mtime < time.time() - SCOPED_RETENTION_S and not is_listening(old):
+                    files.remove_tree(old)
     return create(path, _TEMPORARY)
 
 
@@ -92,19 +93,22 @@ def _host_tag() -> str:
 
 
 def locate_identity(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, str]:
-    """Like ``locate``, but without regard to schedulers.
+    """Return the runtime directory and its setting as ``locate`` does, but without regard to schedulers.
 
     If the peer of the selected identity is running in another directory, that directory is returned. The
     peer's beacon reports it (see ``beacon``).
     """
     path, source = _configured(env, explicit)
     default = is_default(path, env)
-    if is_listening(path) if default else os.path.exists(path / SOCKET_NAME):
+    is_in_use = is_listening(path) if default else os.path.exists(path / SOCKET_NAME)
+    if is_in_use:
         return path, source
     answer = beacon.ask_until_settled(beacon_address(path, env))
     if answer is not None and answer.directory is not None and is_listening(answer.directory):
         return answer.directory, source
-    return (_peer_without_beacon(env) if default else None) or path, source
+    if default and (older := _peer_without_beacon(env)):
+        return older, source
+    return path, source
 
 
 def create(path: Path, source: str) -> Path:
@@ -208,7 +212,7 @@ def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
 
 
 def _outer(path: Path) -> Path:
-    """The directory that was configured: the parent if ``path`` is the private subdirectory."""
+    """Return the directory that was configured: the parent if ``path`` is the private subdirectory."""
     return path.parent if path.name == PRIVATE_SUBDIR else path
 
 
@@ -351,7 +355,7 @@ def is_paired(state: Path) -> bool:
 
 
 def xdg_dir(variable: str, fallback: str, env: Mapping[str, str]) -> Path | None:
-    """An XDG base directory: the value of ``variable``, else ``fallback`` in the home directory.
+    """Return an XDG base directory: the value of ``variable``, else ``fallback`` in the home directory.
 
     The directory may not exist yet. Returns None if this user cannot write there.
     """
@@ -374,7 +378,7 @@ def _state_root(env: Mapping[str, str]) -> Path | None:
 
 
 def _own_state(runtime: Path) -> Path:
-    """The state directory of a runtime directory that has its own identity."""
+    """Return the state directory of a runtime directory that has its own identity."""
     return runtime.parent if runtime.name == PRIVATE_SUBDIR and _has_keys(runtime.parent) else runtime
 
 
@@ -383,7 +387,7 @@ def _has_keys(state: Path) -> bool:
 
 
 def machine_name() -> str:
-    """A short, stable identifier of this machine, which is the name of its default state directory."""
+    """Return a short, stable identifier of this machine, which is the name of its default state directory."""
     return _short_digest(machine_id())
 
 

@@ -34,12 +34,8 @@ def record(state: Path, reason: str) -> None:
     """Record a failure. Errors are ignored, because a full disk may be the reason."""
     with suppress(OSError, ConfigError):
         make_private_dir(state)
-        write_atomic(
-            state / FILE_NAME,
-            json.dumps({"at": time.time(), "reason": reason}),
-            _FILE_DESCRIPTION,
-            private=True,
-        )
+        text = json.dumps({"at": time.time(), "reason": reason})
+        write_atomic(state / FILE_NAME, text, _FILE_DESCRIPTION, private=True)
 
 
 def clear(state: Path) -> None:
@@ -48,7 +44,7 @@ def clear(state: Path) -> None:
 
 
 def read(state: Path) -> PeerFailure | None:
-    """The recorded failure; None if there is none or it cannot be read."""
+    """Return the recorded failure; None if there is none or it cannot be read."""
     try:
         fields = read_json(state / FILE_NAME, _FILE_DESCRIPTION)
         return PeerFailure(float(fields["at"]), str(fields["reason"]))

@@ -34,7 +34,7 @@ def is_same_installation(pid: int) -> bool:
 
 
 def config_file_of(pid: int) -> str:
-    """The path of the settings file that the peer was started with; empty if it has none."""
+    """Return the path of the settings file that the peer was started with; empty if it has none."""
     path = processes.environment_of(pid).get("FROGZMQ_CONFIG", "")
     arguments = processes.command_line_of(pid)
     for argument, following in zip(arguments, [*arguments[1:], ""], strict=False):
@@ -48,7 +48,7 @@ def config_file_of(pid: int) -> str:
 
 
 def systemd_unit_of(pid: int) -> SystemdUnit | None:
-    """The service that runs the peer, if any.
+    """Return the service that runs the peer, if any.
 
     A peer that a cron job or an SSH session started is also in a service's cgroup, that of cron or sshd. It
     is not that service's main process, so the service is not returned: restarting it would be wrong.

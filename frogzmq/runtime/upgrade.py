@@ -80,7 +80,7 @@ def should_replace(peer: ControlConnection, env: Mapping[str, str]) -> bool:
 
 
 def mismatch(peer: ControlConnection, env: Mapping[str, str], detail: str = "") -> FrogError:
-    """The ``VersionMismatch`` for a peer with another protocol, including the command that restarts it."""
+    """Return the ``VersionMismatch`` for a peer with another protocol, with the command that restarts it."""
     if has_worker(peer.directory, env):
         advice = (
             "A worker is using the peer. To restart both once its jobs have ended, run: "
@@ -101,7 +101,7 @@ def mismatch(peer: ControlConnection, env: Mapping[str, str], detail: str = "") 
 
 
 def restart_command(peer: ControlConnection, env: Mapping[str, str]) -> str:
-    """The shell command that restarts the peer."""
+    """Return the shell command that restarts the peer."""
     unit = process.systemd_unit_of(peer.pid)
     if unit is not None:
         return processes.shell_command(unit.restart_command)
@@ -109,7 +109,7 @@ def restart_command(peer: ControlConnection, env: Mapping[str, str]) -> str:
 
 
 def upgrade_command(directory: Path, env: Mapping[str, str]) -> str:
-    """The shell command that waits for a worker's jobs, and then restarts the worker and its peer."""
+    """Return the shell command that waits for a worker's jobs, and then restarts the worker and its peer."""
     return _command_for(directory, env, "upgrade")
 
 

@@ -48,7 +48,7 @@ def available_memory() -> int:
 
 
 def _available_in_group(version: int, directory: Path) -> int:
-    """Like MemAvailable, this counts the page cache as available. A download can fill a limit with it."""
+    # Like MemAvailable, this counts the page cache as available. A download can fill a limit with it.
     counters = {}
     with suppress(FileNotFoundError):  # a sandbox may provide only the limit and the usage
         lines = (directory / "memory.stat").read_text("ascii").splitlines()

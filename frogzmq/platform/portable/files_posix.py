@@ -81,7 +81,7 @@ def is_real_directory(info: os.stat_result) -> bool:
 
 
 def remove_read_only(path: Path) -> None:
-    """The disks of Windows keep their rule if they are mounted with SMB or in WSL."""
+    """Delete a read-only file, which a Windows disk refuses even if it is mounted with SMB or in WSL."""
     fd = open_file(path, os.O_RDONLY, False, False)
     try:
         mode = stat.S_IMODE(os.fstat(fd).st_mode)

@@ -107,7 +107,7 @@ def is_real_directory(info: os.stat_result) -> bool:
 
 
 def make_private_command(path: Path) -> str:
-    """``/reset`` removes the explicit entries, and ``/inheritance:r`` the inherited ones."""
+    # `/reset` removes the explicit entries, and `/inheritance:r` the inherited ones.
     grant = f"*{current_user()}:{'(OI)(CI)F' if path.is_dir() else 'F'}"
     return f'icacls "{path}" /reset, then icacls "{path}" /inheritance:r /grant:r "{grant}"'
 
@@ -118,7 +118,7 @@ def create_private_dir(directory: Path) -> None:
 
 
 def open_file(path: Path, flags: int, private: bool, follow_symlinks: bool) -> int:
-    """Unlike ``os.open``, this sets the ACL at creation, and lets others rename or delete the open file.
+    """Open a file. Unlike ``os.open``, set the ACL at creation, and let others rename or delete it.
 
     ``flags`` may also contain ``O_TEMPORARY`` and ``O_SHORT_LIVED``.
     """
@@ -193,7 +193,7 @@ def _are_long_paths_enabled() -> bool:
 
 
 def remove_read_only(path: Path) -> None:
-    """The handle outlasts the name, so it can make the other hard links read-only again."""
+    # The handle outlasts the name, so it can make the other hard links read-only again.
     original = _BasicInfo(attributes=os.lstat(path).st_file_attributes)
     handle = _create_file(path, _FILE_WRITE_ATTRIBUTES, None, _OPEN_EXISTING, _FLAG_OPEN_REPARSE_POINT)
     try:
@@ -207,16 +207,16 @@ def remove_read_only(path: Path) -> None:
 
 
 def remove_while_open(path: Path) -> None:
-    """Windows cannot delete a mapped file, but it can rename it, and delete it when its last handle closes.
+    """Rename a file, and delete it when its last handle closes. Windows cannot delete a mapped file.
 
     The file moves to the parent of its directory, so that the directory can be removed in the meantime.
     """
     doomed = path.parent.with_name(f"{_DOOMED_PREFIX}{os.urandom(8).hex()}")
     os.rename(path, doomed)
     # This includes files that an earlier call left behind because of a power failure.
-    for each in doomed.parent.glob(f"{_DOOMED_PREFIX}*"):
+    for leftover in doomed.parent.glob(f"{_DOOMED_PREFIX}*"):
         with suppress(OSError):  # it is already being deleted
-            os.close(open_file(each, os.O_RDONLY | os.O_TEMPORARY, False, False))
+            os.close(open_file(leftover, os.O_RDONLY | os.O_TEMPORARY, False, False))
 
 
 def is_busy(error: OSError) -> bool:

@@ -99,7 +99,7 @@ def _open_address_file(path: Path, flags: int = 0) -> int:
 
 
 def _try_listen(path: Path) -> Listener:
-    """Raises ``OSError`` if another process has locked the address file."""
+    """Listen at ``path``. Raises ``OSError`` if another process has locked the address file."""
     with ExitStack() as cleanup:
         fd = _open_address_file(path, os.O_CREAT)
         cleanup.callback(os.close, fd)

@@ -35,7 +35,7 @@ class Poller:
         else:
             if all(len(selector.get_map()) >= SELECTOR_CAPACITY for selector in self._selectors):
                 self._selectors.append(selectors.DefaultSelector())
-            selector = next(each for each in self._selectors if len(each.get_map()) < SELECTOR_CAPACITY)
+            selector = next(other for other in self._selectors if len(other.get_map()) < SELECTOR_CAPACITY)
             selector.register(fd, events)
             self._selector_of[fd] = selector
 

@@ -18,7 +18,7 @@ def allocate(fd: int, offset: int, size: int) -> None:
 
 
 def deallocate(fd: int, offset: int, size: int) -> bool:
-    """The system evicts unused pages of a regular file by itself. The disk space stays reserved."""
+    """Do nothing, because the system evicts a regular file's unused pages. The disk space stays reserved."""
     return True
 
 
