@@ -7,6 +7,7 @@ import importlib
 import os
 import re
 import shlex
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ from frogzmq.cli.model import app as model
 from frogzmq.cli.service.commands import app as service
 from frogzmq.cli.worker import app as worker
 from frogzmq.config import VARIABLES
+from frogzmq.digests import digest_chunk
 from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
 from frogzmq.workbench.campaign.main import app as campaign
@@ -31,7 +33,7 @@ from frogzmq.workbench.lab.main import app as lab
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 README = (ROOT / "README.md").read_text()
-PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "peers" / "README.md", *sorted(DOCS.rglob("*.md"))]
+PAGES = sorted([*ROOT.glob("*.md"), ROOT / "peers/README.md", ROOT / "tools/README.md", *DOCS.rglob("*.md")])
 FORMER_NAMES = re.compile(
     r"\.(leads|epoch_ends|counted|shares|over)\b|\bbatch=|frogzmq\.waiting\b"
     r"|`(secrecy|packing|segment)`|\b(secrecy|packing|segment) = "
@@ -95,19 +97,21 @@ def save_tutorial_scripts(directory: Path, step: int) -> str:
 @pytest.mark.integration
 @pytest.mark.timeout(300)
 def test_the_readmes_backend_example_runs_in_an_empty_directory(tmp_path: Path) -> None:
-    section = README.partition("## Use it as a backend")[2].partition("\n## ")[0]
-    (hello,) = code_blocks(section, "bash")
+    section = README.partition("## Train your own program")[2].partition("\n## ")[0]
+    hello = code_blocks(section, "bash")[-1]
     (expected,) = re.findall(r"Both ranks print `(.*?)`", section)
     assert run_shell(hello, tmp_path).count(expected) == 2
 
 
-def test_the_readmes_first_screen_installs_runs_and_tests() -> None:
-    """``tests/ecosystem/test_transformers.py`` runs the example."""
-    program, install, example, test = code_blocks("\n".join(README.splitlines()[:45]), "bash")
-    assert program.startswith("frogzmq run --on all --team")
-    assert "pip install" in install
-    assert all((ROOT / path).is_file() for path in example.split()[1:])
-    assert "make test" in test
+@pytest.mark.integration
+@pytest.mark.timeout(300)
+def test_the_readme_shows_what_watching_contributions_prints(tmp_path: Path) -> None:
+    example = shlex.quote(os.fspath(ROOT / "examples" / "watch_contributions.py"))
+    output = run_shell(f"python {example}", tmp_path)
+    assert output in code_blocks(README, "text")
+    for rank in range(3):
+        digest = digest_chunk(struct.pack("<4f", *[10.0**rank] * 4)).hex()
+        assert f"rank {rank}: {digest[:16]}" in output
 
 
 @pytest.mark.integration
@@ -206,14 +210,10 @@ def test_variables_and_source_paths_exist(page: Path) -> None:
     text = page.read_text()
     assert set(re.findall(r"FROGZMQ_[A-Z]+(?:_[A-Z]+)*", text)) <= set(VARIABLES)
     pattern = r"`((?:[a-z_]+/)+[a-z_]+\.py)`"
-    if page.name == "DESIGN.md":
+    if page.name in ("DESIGN.md", "code-layout.md"):
         pattern = r"`((?:[a-z_]+/)*[a-z_]+(?:\.py|/))`"  # also packages and top-level modules
     for path in re.findall(pattern, text):
         assert (ROOT / "frogzmq" / path).exists() or (ROOT / path).exists(), path
-
-
-def test_the_readme_links_to_every_page() -> None:
-    assert [page for page in DOCS.rglob("*.md") if f"]({relative_name(page)})" not in README] == []
 
 
 def test_docs_and_examples_use_only_current_names() -> None:

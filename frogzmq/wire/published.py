@@ -146,7 +146,7 @@ class EventLogged(Published):
     peer: str  #: ID of the peer that wrote the entry.
     machine: str  #: Display name of its machine.
     kind: str
-    """`began`, `ended`, `joined`, `left`, `lost`, `failed`, `warning`, `slow` or `line` (a link changed)."""
+    """Such as `began`, `ended`, `joined`, `left`, `lost`, `failed`, `warning` or `line` (a link changed)."""
     text: str  #: Human-readable description of the event.
 
 
