@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import traceback
 
 
 def log_routine(logger: logging.Logger, message: str, *args: object) -> None:
@@ -14,7 +15,7 @@ def log_routine(logger: logging.Logger, message: str, *args: object) -> None:
     required_level = logging.INFO if _has_own_level(logger) else logging.WARNING
     if not logger.isEnabledFor(required_level) or logger.manager.disable >= logging.INFO:
         return
-    path, line, function, _ = logger.findCaller()
+    path, line, function, _ = traceback.extract_stack(limit=2)[0]
     record = logger.makeRecord(logger.name, logging.INFO, path, line, message, args, None, function)
     if logger.hasHandlers():
         logger.handle(record)

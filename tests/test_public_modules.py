@@ -46,6 +46,7 @@ def source_of(module: str) -> Path | None:
 def documented_names() -> dict[str, set[str]]:
     """Return each module that the documentation names, with the names that it takes from that module."""
     text = "\n".join(page.read_text() for page in PAGES)
+    text = re.sub(r"getLogger\(.*?\)", "", text)  # a logger's name is not an import
     dotted = re.findall(r"(?<![\w./-])frogzmq(?:\.\w+)+", text)
     for module, names in re.findall(r"from (frogzmq[\w.]*) import (\w+(?:, \w+)*)", text):
         dotted += [f"{module}.{name}" for name in names.split(", ")]

@@ -83,7 +83,7 @@ def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     if previous_client is not None:
         previous_client.close(True, "the process is rejoining the job")
     client = Client()
-    client.jobs.on_note = lambda text: log_routine(logger, "%s", text)
+    client.jobs.on_note = lambda text: logger.warning("%s", text)
     departures: dict[int, str] = {}
     client.jobs.on_participant_left = lambda gone: departures.update({gone.node_rank: gone.text})
     request = JobJoin(

@@ -165,7 +165,7 @@ class FrogRendezvous(RendezvousHandler):
                 self._client = Client()
             except errors.FrogError as error:
                 raise RendezvousConnectionError(str(error)) from None
-            self._client.jobs.on_note = lambda text: log_routine(logger, "%s", text)
+            self._client.jobs.on_note = lambda text: logger.warning("%s", text)
             self._warned_unresponsive = False
         return self._client
 
