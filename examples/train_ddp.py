@@ -195,6 +195,7 @@ def main() -> int:
     torch.set_num_threads(1)
     rank = int(os.environ["RANK"])
     size = int(os.environ["WORLD_SIZE"])
+    frogzmq.register()  # with Gloo, this also prevents an occasional abort at exit
     dist.init_process_group(args.backend, init_method=args.init, rank=rank, world_size=size)
     try:
         results = train(args)

@@ -33,6 +33,8 @@ import torch.distributed as dist
 from datetime import timedelta
 torch.set_num_threads(1)
 import frogzmq
+if spec["backend"] == "gloo":
+    import torch.distributed.nn  # a later import would keep the group alive, and Gloo may then abort at exit
 rank, size = spec["rank"], spec["size"]
 if spec["url"]:
     dist.init_process_group(spec["backend"], init_method=spec["url"], rank=rank, world_size=size,

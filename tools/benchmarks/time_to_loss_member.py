@@ -79,6 +79,7 @@ def fine_tune(args: SimpleNamespace) -> list[tuple[int, float]]:
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=args.lr)
     team = make_team(model, optimizer, args)
 
+    frogzmq.register()  # with Gloo, this also prevents an occasional abort at exit
     dist.init_process_group("gloo")  # only for measuring
     curve = [(0, validation_loss(model, validation))]
     batches = team.batches(train, batch_size(args.method, GLOBAL_BATCH), epochs=10, seed=args.seed)

@@ -84,7 +84,7 @@ def run_cell(spec: Spec, placement: Placement, case: Case) -> None:
 
 def main(spec: Spec) -> None:
     torch.set_num_threads(1)
-    frogzmq._register_backend()
+    frogzmq.register()
     placement: Placement = pkgutil.resolve_name(PLACEMENTS[spec.placement])(spec)
     with placement.connect():
         for collective, nbytes in spec.cells():

@@ -171,6 +171,7 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
         options = frogzmq.Options(system.mode, system.order, receipts=False, verify=False)
     workload = make_workload(settings.training, settings.seed)
     start = time.perf_counter()
+    frogzmq.register()  # with Gloo, this also prevents an occasional abort at exit
     dist.init_process_group(system.backend, timeout=TIMEOUT, pg_options=options)
     gradient_exchange = make_exchange(system.variant, workload.model, settings, run_spec.bucket_view)
     counters = TrafficCounters(Path(control_path))
