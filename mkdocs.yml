@@ -19,7 +19,7 @@ theme:
       primary: teal
 
 hooks:
-  - tools/mkdocs_hooks.py
+  - tools/generate/mkdocs_hooks.py
 
 plugins:
   - search
@@ -114,6 +114,7 @@ nav:
           - reference/events.md
       - Backend and machines:
           - reference/torch-compatibility.md
+          - reference/patches.md
           - reference/reproducibility.md
           - reference/elastic-groups.md
           - reference/networking.md
@@ -124,8 +125,14 @@ nav:
   - Development:
       - repository/CONTRIBUTING.md
       - repository/DESIGN.md
+      - development/code-layout.md
+      - development/compatibility.md
+      - development/peer.md
       - development/membership.md
       - development/transfers.md
+      - development/teams.md
+      - development/integrations.md
+      - development/remote-launch.md
       - development/testbed.md
       - repository/SECURITY.md
       - repository/CHANGELOG.md

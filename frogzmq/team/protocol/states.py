@@ -1,4 +1,4 @@
-"""The states of a team member, and the transitions between them. DESIGN.md has the diagram."""
+"""The states of a team member and their transitions. docs/development/teams.md has the diagram."""
 
 from __future__ import annotations
 
