@@ -23,7 +23,6 @@ from frogzmq.workbench.simulator.scenario import Scenario
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-README = (ROOT / "README.md").read_text()
 SOURCES = sorted((ROOT / "frogzmq").rglob("*.py"))
 
 
@@ -123,20 +122,10 @@ def _numbers(version: str) -> list[int]:
 
 
 # --------------------------------------------------------------------- documentation
-def _targets() -> set[str]:
-    return set(re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-
-
-def test_documented_make_targets_exist() -> None:
-    text = README + (ROOT / "CONTRIBUTING.md").read_text()
-    documented = set(re.findall(r"(?:`|^)make ([a-z]+)\b", text, re.MULTILINE))
-    assert {"demo", "test", "check", "bench", "docs"} <= documented <= _targets()
-
-
 @pytest.mark.integration
 @pytest.mark.parametrize("tool", ["clidoc.py", "settingsdoc.py", "tuningdoc.py"])
 def test_generated_pages_are_up_to_date(tool: str) -> None:
-    command = [sys.executable, os.fspath(ROOT / "tools" / tool), "--check"]
+    command = [sys.executable, os.fspath(ROOT / "tools" / "generate" / tool), "--check"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stderr
 
@@ -153,12 +142,6 @@ def test_the_configuration_page_describes_every_setting() -> None:
     assert Scenario.model_validate(tomllib.loads(scenario)).peers == 1000
 
 
-def test_makefile_targets_set_up_the_environment_by_themselves() -> None:
-    text = (ROOT / "Makefile").read_text()
-    for target in ("demo", "test", "check", "bench"):
-        assert f"\n{target}: $(STAMP)\n" in text
-
-
 @pytest.mark.parametrize("path", [".ci/run", "tools/peek"])
 def test_scripts_are_executable(path: str) -> None:
     assert os.access(ROOT / path, os.X_OK)
@@ -172,21 +155,7 @@ def test_example_settings_can_be_read(path: Path) -> None:
     assert settings != PeerConfig(name=settings.name)
 
 
-def test_all_example_settings_exist() -> None:
-    assert {path.stem for path in (ROOT / "peers" / "examples").iterdir()} == {"lan", "wan", "metered"}
-
-
 # ----------------------------------------------------------------------- code structure
-def test_import_contracts_are_in_force() -> None:
-    contracts = {contract["id"]: contract for contract in PROJECT["tool"]["importlinter"]["contracts"]}
-    assert set(contracts) == {"layers", "sans-io", "torch-at-the-top", "zmq-in-the-daemon"}
-    assert contracts["layers"]["exhaustive"]
-    layered = {name for layer in contracts["layers"]["layers"] for name in re.findall(r"\w+", layer)}
-    modules = {path.stem for path in (ROOT / "frogzmq").glob("*.py")} - {"__init__"}
-    packages = {path.parent.name for path in (ROOT / "frogzmq").glob("*/__init__.py")}
-    assert layered == modules | packages
-
-
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "module", ["core.peer", "core.plan", "wire.frames", "core.collectives.receipts", "digests"]

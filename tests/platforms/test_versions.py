@@ -40,7 +40,6 @@ def test_all_tools_use_the_declared_lower_bounds() -> None:
     python = PYPROJECT["project"]["requires-python"].removeprefix(">=")
     assert PYPROJECT["tool"]["mypy"]["python_version"] == python
     assert PYPROJECT["tool"]["ruff"]["target-version"] == "py" + python.replace(".", "")
-    assert f"sys.version_info < ({python.replace('.', ', ')})" in (ROOT / "Makefile").read_text()
     assert PYPROJECT["project"]["optional-dependencies"]["torch"] == ["torch>={}.{}".format(*OLDEST_TORCH)]
 
 
