@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 
 import pytest
@@ -12,11 +13,19 @@ from frogzmq.errors import ConfigError
 from frogzmq.keys import enrollment_directory
 from frogzmq.keys.enrollment import enrollment_request
 from frogzmq.keys.enrollment_directory import EnrollmentDirectory
-from frogzmq.keys.invitations import Invitation, make_invitation, parse_invitation, read_invitation
+from frogzmq.keys.invitations import (
+    Invitation,
+    make_invitation,
+    parse_invitation,
+    read_invitation,
+    write_invitation,
+)
 from frogzmq.keys.keys import load_or_create, make_token, write_token
+from frogzmq.platform import files
 
 VALID = make_invitation(4e9)
 HOSTS = {"FROGZMQ_ENROLL_HOSTS": "trainers"}
+needs_mode_bits = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no mode bits")
 
 
 def test_the_format_and_the_key_pair_never_change():
@@ -34,11 +43,12 @@ def test_a_later_expiry_is_another_invitation():
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_file_is_read_as_shells_and_editors_save_it(tmp_path, encoding):
     path = tmp_path / "invitation"
+    write_invitation(path, VALID)  # which makes the file private
     path.write_bytes(f'"{VALID.encode()}" \r\n'.encode(encoding))
-    path.chmod(0o600)
     assert read_invitation(path) == VALID
 
 
+@needs_mode_bits
 def test_a_secret_is_read_as_kubernetes_mounts_it(tmp_path):
     version = tmp_path / "..2026_01_01"
     version.mkdir(mode=0o755)
@@ -65,7 +75,7 @@ def test_a_secret_is_read_as_kubernetes_mounts_it(tmp_path):
         ({"FROGZMQ_INVITATION": "pässword"} | HOSTS, "not hold a complete"),
         ({"FROGZMQ_INVITATION": make_invitation(1e9).encode()} | HOSTS, "expired on 2001"),
         ({"FROGZMQ_INVITATION": "~/invitation"} | HOSTS, "holds a path"),
-        ({"FROGZMQ_INVITATION_FILE": "/missing"} | HOSTS, "Cannot read an invitation from /missing"),
+        ({"FROGZMQ_INVITATION_FILE": "/missing"} | HOSTS, "Cannot read an invitation from .*missing"),
         ({"FROGZMQ_INVITATION_FILE": VALID.encode()} | HOSTS, "holds an invitation instead of a path"),
         (
             {"FROGZMQ_INVITATION": VALID.encode(), "FROGZMQ_ENROLL_HOSTS": "a:b"},
@@ -85,6 +95,7 @@ def test_hosts_have_a_default_port():
     assert enrollment_request({"FROGZMQ_INVITATION": ""}) is None
 
 
+@needs_mode_bits
 def test_a_directory_that_others_can_write_is_refused(tmp_path):
     env = {"FROGZMQ_INVITATION": VALID.encode(), "FROGZMQ_ENROLL_DIR": str(tmp_path / "enroll")}
     enrollment_request(env)
@@ -117,7 +128,7 @@ def test_invite_needs_no_peer_and_replaces_a_private_file(tmp_path):
     for _ in range(2):
         assert frogzmq(runtime, "invite", "--reusable", "--output", str(path)) == ""
         seen.add(read_invitation(path))
-    assert (len(seen), path.stat().st_mode & 0o777, runtime.exists()) == (2, 0o600, False)
+    assert (len(seen), files.access_of(path).is_private, runtime.exists()) == (2, True, False)
 
 
 def test_invite_keeps_other_files_and_needs_a_future_expiry(tmp_path):

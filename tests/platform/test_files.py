@@ -80,6 +80,7 @@ def test_private_files_and_directories_admit_no_other_user(tmp_path: Path) -> No
         files.make_private_dir(directory / "key")
 
 
+@pytest.mark.integration  # on Windows, it runs a program
 def test_access_for_everyone_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.touch()
