@@ -11,7 +11,7 @@ JOBS ?=
 PLATFORMS_CACHE ?= .platforms
 BIN = $(VENV)/bin
 # Some pinned versions need Python 3.11. On Python 3.10, pip chooses the versions.
-PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" * (sys.version_info >= (3, 11)))')
+PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" if sys.version_info >= (3, 11) else "")')
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile $(PINS)
 # pip would compile on one core, including the packages' own tests. Like pip, this ignores files that do not compile.
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
@@ -22,7 +22,7 @@ DOCS = $(VENV)/.frogzmq-docs
 all: test
 
 demo: $(STAMP)
-	@$(BIN)/python tools/demo.py $(ARGS)
+	@$(BIN)/python tools/demo $(ARGS)
 
 # CONTRIBUTING.md describes the three tiers of tests: test, integration and soak.
 test: $(STAMP)
@@ -30,11 +30,11 @@ test: $(STAMP)
 
 # Runs failed tests once more, and lists those that pass then in a file that is named after the target.
 FLAKY = build/flaky/$@.txt
-PYTEST_WITH_RETRY = $(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile --retry-failed=$(FLAKY)
+WITH_RETRY = -n $(or $(JOBS),3) --dist loadfile --retry-failed=$(FLAKY)
 
 integration: $(ECOSYSTEM)
 	@rm -f $(FLAKY)
-	@$(PYTEST_WITH_RETRY) --tier=integration $(ARGS)
+	@$(BIN)/python -m pytest $(WITH_RETRY) --tier=integration $(ARGS)
 	@$(MAKE) --no-print-directory portable
 
 # The tests of everything that differs between the implementations, from polling to a team that loses a member.
@@ -49,13 +49,49 @@ PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/tes
 
 portable: $(STAMP)
 	@rm -f $(FLAKY)
-	@FROGZMQ_PLATFORM=portable $(PYTEST_WITH_RETRY) $(PORTABLE_TESTS) $(ARGS)
+	@FROGZMQ_PLATFORM=portable $(BIN)/python -m pytest $(WITH_RETRY) $(PORTABLE_TESTS) $(ARGS)
 
 soak: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
 
 platforms: $(ECOSYSTEM)
 	@$(BIN)/python tools/platforms --cache '$(PLATFORMS_CACHE)' $(ARGS)
+
+# Tracing slows the tests, so they get more time. The report is also written if a test fails.
+coverage: $(ECOSYSTEM)
+	@rm -rf build/coverage $(FLAKY)
+	@$(BIN)/coverage run -m pytest $(WITH_RETRY) --timeout=600 $(ARGS); status=$$?; \
+	  $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
+
+# What CI leaves out. Each part is also a target of its own, and runs even if an earlier one has failed.
+release-check:
+	@$(MAKE) --no-print-directory --keep-going wheel exhaustive soak newest
+
+WHEEL_BIN = $(abspath build/wheel/venv/bin)
+
+# Builds the wheel from the source distribution, installs it, and uses it away from the checkout's modules.
+wheel: $(STAMP)
+	rm -rf dist build/wheel
+	$(BIN)/hatchling build --target sdist
+	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist dist/*.tar.gz
+	$(BIN)/python -m venv build/wheel/venv
+	$(WHEEL_BIN)/python -m pip install --quiet --no-compile $(PINS) "$$(echo dist/*.whl)[torch]"
+	PATH="$(WHEEL_BIN):$$PATH" sh tools/platforms/installed.sh
+
+exhaustive: $(ECOSYSTEM)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile --exhaustive -m 'exhaustive or hypothesis' $(ARGS)
+
+NEWEST = $(PLATFORMS_CACHE)/unpinned
+NEWEST_TESTS ?= tests/backend tests/ecosystem tests/examples tests/hooks tests/platforms tests/programs \
+	tests/streaming tests/team tests/torchsuite
+
+# Tests the newest releases on PyPI that pyproject.toml allows. With CUDA's libraries, they take about 8 GB.
+newest: $(STAMP)
+	@rm -f $(FLAKY)
+	test -d $(NEWEST) || $(BIN)/python -m venv $(NEWEST)
+	$(BIN)/uv pip install --quiet --python $(NEWEST) --upgrade --compile-bytecode -e '.[dev,ecosystem]'
+	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers|accelerate|peft|trl|lightning)=='
+	@$(NEWEST)/bin/python -m pytest $(WITH_RETRY) $(NEWEST_TESTS) $(ARGS)
 
 check: $(STAMP)
 	$(BIN)/ruff check .
@@ -71,6 +107,13 @@ docs: $(DOCS)
 bench: $(STAMP)
 	@$(BIN)/frogzmq bench $(ARGS)
 	$(if $(ARGS),,@$(BIN)/frogzmq bench --collectives)
+
+# Python 3.10 also needs tomli, and Windows colorama. Torch selects CUDA's libraries, and pip cannot replace itself.
+constraints: $(STAMP)
+	mkdir -p build && cp constraints.txt build/pins.txt
+	printf 'colorama\ntomli\n' | $(BIN)/uv pip compile --quiet pyproject.toml - --all-extras --python-version 3.11 \
+	  --no-annotate --no-emit-package pip --custom-compile-command 'make constraints' -o build/pins.txt $(ARGS)
+	grep -vE '^(cuda-|nvidia-(cu|nccl|nv)|triton==)' build/pins.txt > constraints.txt
 
 format: $(STAMP)
 	$(BIN)/ruff check --fix .
@@ -101,4 +144,4 @@ clean:
 	rm -rf $(VENV) .platforms build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test integration portable soak platforms check docs bench format clean
+.PHONY: all demo test integration portable soak platforms coverage release-check wheel exhaustive newest check docs bench constraints format clean

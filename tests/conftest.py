@@ -30,6 +30,7 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report every trainer t
 if os.environ.get("FROGZMQ_PLATFORM") == "portable":
     portable.extend_to_subprocesses()
 
+CAN_FORK = sys.platform == "linux"  # the fork servers need /proc
 FORK_SERVERS = pytest.StashKey[Path]()
 
 
@@ -59,6 +60,8 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("frogzmq" if config.getoption("--exhaustive") else "frogzmq-seeded")
     Fleet.shuffles_workers = config.getoption("--shuffle-workers")
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
+    if not CAN_FORK:
+        return
     if hasattr(config, "workerinput"):
         config.stash[FORK_SERVERS] = Path(config.workerinput["fork_servers"])
         return
@@ -73,7 +76,8 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
     """Pass the directory of the fork servers to an xdist worker."""
-    node.workerinput["fork_servers"] = str(node.config.stash[FORK_SERVERS])
+    if CAN_FORK:
+        node.workerinput["fork_servers"] = str(node.config.stash[FORK_SERVERS])
 
 
 @pytest.hookimpl(wrapper=True)
@@ -97,7 +101,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     would make the fork servers refuse the processes of all later tests.
     """
     cold = item.get_closest_marker("cold_start")
-    if not (cold or item.config.getoption("--cold-start")):
+    if CAN_FORK and not (cold or item.config.getoption("--cold-start")):
         forked.enable(item.config.stash[FORK_SERVERS])
     environment = dict(os.environ)
     try:
@@ -109,14 +113,20 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         os.environ.update(environment)
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("exhaustive") and not item.config.getoption("--exhaustive"):
+        pytest.skip("only with --exhaustive")
+
+
 def pytest_sessionstart() -> None:
     """Restore the signals that ``nohup`` or ``&`` set to ignored.
 
     Child processes would inherit that disposition, which breaks the tests of Ctrl-C.
     """
-    for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, lambda *_: None)):
-        if signal.getsignal(number) == signal.SIG_IGN:
-            signal.signal(number, handler)
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def pytest_assertrepr_compare(op: str, left: object, right: object) -> list[str] | None:
@@ -162,13 +172,6 @@ def _first_difference(left: bytes, right: bytes) -> list[str]:
 @pytest.fixture
 def rewrite(request: pytest.FixtureRequest) -> bool:
     return bool(request.config.getoption("--rewrite"))
-
-
-@pytest.fixture
-def exhaustive(request: pytest.FixtureRequest) -> None:
-    """Skip the test unless pytest runs with ``--exhaustive``."""
-    if not request.config.getoption("--exhaustive"):
-        pytest.skip("only with --exhaustive")
 
 
 @pytest.fixture(scope="session")

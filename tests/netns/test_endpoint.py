@@ -95,7 +95,7 @@ def test_uppercase_host_name_works_and_an_unresolvable_one_is_reported(lan: Lan,
     assert "Cannot resolve the host name 'no-such-box.invalid'" in machine.text
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_every_form_of_endpoint_starts_a_job(lan: Lan, tmp_path: Path) -> None:
     elapsed_s = {}

@@ -187,7 +187,7 @@ def test_failed_machine_rejoins_a_torchrun_job(elastic: ElasticJob, tmp_path: Pa
         assert machine.launchers[-1].wait(120) == 0, machine.diagnostics
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_machine_rejoins_repeatedly_after_sigterm_sigint_and_sigkill(
     elastic: ElasticJob, tmp_path: Path

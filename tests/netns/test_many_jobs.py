@@ -123,7 +123,7 @@ def test_jobs_start_again_after_all_records_have_expired(machines: list[PairedMa
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
 def test_five_hundred_jobs_cause_no_restart_error_or_memory_growth(machines: list[PairedMachine]) -> None:
     run_jobs(machines, count=500, gaps=3, gap_s=130.0)

@@ -118,7 +118,7 @@ def usage(peer: PeerProcess) -> dict[str, Any]:
     return process
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.cold_start  # The test measures memory.
 def test_offline_machines_cost_little_and_are_reconnected_when_they_return(net: Net, tmp_path: Path) -> None:

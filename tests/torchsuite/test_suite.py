@@ -55,13 +55,13 @@ def test_selection_passes_with_frogzmq_as_gloo() -> None:
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_all_gloo_tests_pass_with_frogzmq_as_gloo(ranks: int) -> None:
     tests = [name for name in PASSING_WITH_GLOO[str(ranks)] if name not in EXCEPTIONS]
     assert check(ranks, "gloo", tests) == len(tests) >= 84
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_all_third_party_backend_tests_pass(ranks: int) -> None:
     assert check(ranks, "frogzmq", PASSING_WITH_GLOO[str(ranks)]) >= THIRD_PARTY_TEST_COUNTS[ranks]

@@ -159,7 +159,7 @@ def test_result_is_identical_across_twenty_runs_with_long_delays(pool: Pool, dty
 
 # ------------------------------------------------------------------------------ exhaustive tests
 @pytest.mark.slow
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
@@ -171,7 +171,7 @@ def test_every_placement_in_every_cell(pool: Pool, size: int, order: str) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("placement", "order"),

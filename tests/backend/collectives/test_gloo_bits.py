@@ -190,13 +190,13 @@ def test_large_tensor_matches_gloo(pool: Pool):
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_all_sizes_match_gloo(pool: Pool, placement: list[int]):
     check(pool, placement, SIZES)
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_every_cell_matches_gloo_at_5_million_elements(pool: Pool, placement: list[int]):
     for name in DTYPE_NAMES:
         check(pool, placement, (BIG,), names=(name,))

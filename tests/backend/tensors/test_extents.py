@@ -125,7 +125,7 @@ def test_large_objects(pool: Pool, placement: list[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_500_mb_object_uses_about_as_much_memory_as_with_gloo() -> None:
     peak_bytes = {}
     for backend in ("gloo", "frogzmq"):

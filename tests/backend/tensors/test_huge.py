@@ -98,7 +98,7 @@ def test_broadcast_of_a_tensor_larger_than_the_arena(tmp_path: Path) -> None:
     assert run(tmp_path, "broadcast", 300 << 20, "300MiB") < 3 * GIB
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("count", [(1 << 31) - 1, 1 << 31, (1 << 31) + 1, (1 << 32) + 5])
 def test_broadcast_around_2_and_4_gib(tmp_path: Path, count: int) -> None:
     if psutil.virtual_memory().available < 16 * GIB:
@@ -108,7 +108,7 @@ def test_broadcast_around_2_and_4_gib(tmp_path: Path, count: int) -> None:
     assert used < 14e9
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_all_reduce_of_more_than_2_gib(tmp_path: Path) -> None:
     if psutil.virtual_memory().available < 16 * GIB:
         pytest.skip("needs 16 GiB of memory")

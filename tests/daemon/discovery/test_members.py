@@ -53,7 +53,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
         assert "SIGTERM" in rows["machine3"]["reason"]
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.cold_start  # because the test measures the peers' memory
 def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:

@@ -112,7 +112,7 @@ def test_small_campaign_matches_gloo_and_records_traffic(tmp_path: Path) -> None
 @pytest.mark.netns
 @pytest.mark.torch
 @pytest.mark.timeout(900)
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_campaign_runs_every_system(tmp_path: Path) -> None:
     systems = ["--systems", "gloo,auto,shard,faithful,shard:gloo,fresh_only,every_k"]
     arguments = ["--repeats", "1", "--steps", "8", "--bucket-view", "off"]

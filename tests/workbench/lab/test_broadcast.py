@@ -97,7 +97,7 @@ def test_each_machine_receives_a_broadcast_once() -> None:
 
 
 @pytest.mark.netns
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_large_broadcast_takes_little_longer_than_one_transfer() -> None:
     elapsed_s, counters, received = run_broadcasts(100_000_000, 5, "100Mbit")

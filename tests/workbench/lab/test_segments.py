@@ -141,7 +141,7 @@ def test_bursts_are_rate_limited_like_individual_segments() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 def test_emulator_keeps_up_with_four_saturated_machines() -> None:
     """Each machine sends and receives 200 Mbit/s, on two CPU cores that are shared with the emulator."""
     rows = [{"name": name, "up": "200Mbit", "down": "200Mbit"} for name in "abcd"]

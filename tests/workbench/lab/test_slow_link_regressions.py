@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.netns,
     pytest.mark.timeout(400),
-    pytest.mark.usefixtures("exhaustive"),
+    pytest.mark.exhaustive,
 ]
 
 PRELUDE = """

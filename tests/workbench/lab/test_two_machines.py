@@ -61,12 +61,17 @@ dist.barrier()
 @pytest.mark.soak
 @pytest.mark.netns
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(("rate", "nbytes"), [(100e6, 25_000_000), (100e6, 500_000_000), (1e9, 500_000_000)])
+@pytest.mark.parametrize(
+    ("rate", "nbytes"),
+    [
+        (100e6, 25_000_000),
+        pytest.param(100e6, 500_000_000, marks=pytest.mark.exhaustive),
+        pytest.param(1e9, 500_000_000, marks=pytest.mark.exhaustive),
+    ],
+)
 def test_all_reduce_sends_the_tensor_once_and_the_float16_hook_halves_the_traffic(
-    request: pytest.FixtureRequest, rate: float, nbytes: int
+    rate: float, nbytes: int
 ) -> None:
-    if nbytes > 100_000_000:
-        request.getfixturevalue("exhaustive")
     hosts = [{"name": name, "up": f"{rate:.0f}bit", "down": f"{rate:.0f}bit"} for name in "ab"]
     lines: list[str] = []
     with Lab(Layout.model_validate({"hosts": hosts, "delay": "300us"}), f"two-{os.getpid()}") as lab:

@@ -103,7 +103,7 @@ def test_with_peers_scales_the_events() -> None:
     ) == (500, 50, 2000)
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", NAMES)
 def test_builtin_scenarios_meet_their_expectations(name: str) -> None:
@@ -112,7 +112,7 @@ def test_builtin_scenarios_meet_their_expectations(name: str) -> None:
     assert not report.failed_expectations
 
 
-@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(7200)
 def test_traffic_per_peer_at_most_doubles_with_ten_times_the_peers() -> None:
     scenario: Scenario = load_scenario("steady")
