@@ -83,7 +83,7 @@ exhaustive: $(ECOSYSTEM)
 
 NEWEST = $(PLATFORMS_CACHE)/unpinned
 NEWEST_TESTS ?= tests/backend tests/ecosystem tests/examples tests/hooks tests/platforms tests/programs \
-	tests/streaming tests/team tests/torchsuite
+	tests/streaming tests/team tests/torchsuite tests/test_frame_reads.py
 
 # Tests the newest releases on PyPI that pyproject.toml allows. With CUDA's libraries, they take about 8 GB.
 newest: $(STAMP)

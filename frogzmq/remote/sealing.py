@@ -56,10 +56,10 @@ def seal_instruction(
     """
     key = secrets.token_bytes(_KEY_BYTES)
     ciphertext = ChaCha20Poly1305(key).encrypt(_NONCE, instruction.model_dump_json().encode(), None)
-    if len(ciphertext) > limits.ORDER_BYTES:
+    if len(ciphertext) > limits.INSTRUCTION_BYTES:
         raise ConfigError(
             f"The job's arguments and environment variables take {len(ciphertext)} bytes, but the limit is "
-            f"{limits.ORDER_BYTES}. Put the long values into a file in the working directory."
+            f"{limits.INSTRUCTION_BYTES}. Put the long values into a file in the working directory."
         )
     grant = key + blake3(ciphertext).digest()
     grants = {peer_id_of(recipient): seal(keys, recipient, b"order", grant) for recipient in recipients}

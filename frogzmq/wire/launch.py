@@ -172,7 +172,7 @@ class SealedInstruction(WireModel):
     """A ``JobSpec`` or ``StopInstruction`` that only its recipients can read."""
 
     sender: PublicKey
-    ciphertext: Annotated[bytes, Field(max_length=limits.ORDER_BYTES)]
+    ciphertext: Annotated[bytes, Field(max_length=limits.INSTRUCTION_BYTES)]
     grants: Annotated[dict[HexId, bytes], Field(max_length=limits.JOB_WORKERS + 1)]
     """For each recipient, the ciphertext's key and digest, encrypted from the sender to that recipient."""
 
