@@ -43,13 +43,8 @@ from frogzmq.wire.messages import (
     store,
 )
 from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, Buffer, PackedField, RankJson
-from frogzmq.wire.messages.collectives import (
-    Post,
-    Result,
-)
-from frogzmq.wire.messages.groups import (
-    LocalJoin,
-)
+from frogzmq.wire.messages.collectives import Post, Result
+from frogzmq.wire.messages.groups import LocalJoin
 from frogzmq.wire.messages.point_to_point import (
     ANY_SOURCE,
     MessageArrived,
@@ -57,13 +52,8 @@ from frogzmq.wire.messages.point_to_point import (
     ReceiveMessage,
     SendMessage,
 )
-from frogzmq.wire.messages.session import (
-    PeerStopping,
-)
-from frogzmq.wire.messages.store import (
-    FetchedFragment,
-    OfferedFragment,
-)
+from frogzmq.wire.messages.session import PeerStopping
+from frogzmq.wire.messages.store import FetchedFragment, OfferedFragment
 
 DATAGRAMS: dict[int, type] = {
     1: session.LocalHello,

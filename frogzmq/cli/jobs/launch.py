@@ -94,8 +94,8 @@ def _launch(command: CommandLine, options: LaunchOptions, records: Records) -> i
         awaited_id = catch_up(command, options, records, display)
         here = LocalContext(Path.cwd(), environment(), store, records.result_directories())
         contents = check_contents(command, here, display.say)
-        is_elastic = ":" in (options.nnodes or "") if has_size else bool(contents.elastic_api)
-        is_elastic = options.is_elastic(by_default=is_elastic)
+        is_range = ":" in (options.nnodes or "")
+        is_elastic = options.is_elastic(by_default=is_range if has_size else bool(contents.elastic_api))
         demand = options.demand(contents, is_elastic)
         spec = draft_spec(command, contents, options, is_elastic)
         with open_cluster(options.runtime, persistent=True) as cluster:
