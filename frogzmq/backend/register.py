@@ -83,7 +83,8 @@ def _env_url_handler(original: Any, url: str, **kwargs: Any) -> Any:
         return original(url, **kwargs)
     from frogzmq.backend.rendezvous.init_method import rendezvous_from_env
 
-    return rendezvous_from_env(original, url, **kwargs)
+    # If the rank was hidden before this wrapper was installed, the check in `original` would come too late.
+    return lone_ranks.explain_hidden_rank(partial(rendezvous_from_env, original), url, **kwargs)
 
 
 def _open_store(original: Any, *args: Any, **kwargs: Any) -> Any:

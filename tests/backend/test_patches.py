@@ -75,6 +75,16 @@ assert functional.all_reduce.__defaults__[-1] is None, "torch would never free t
 dist.destroy_process_group()
 """
 
+LATE_REGISTRATION = """
+import pytest, torch.distributed as dist, frogzmq
+from frogzmq.backend import lone_ranks
+
+lone_ranks.hide_variables(["RANK"])
+frogzmq.register()
+with pytest.raises(Exception, match="has hidden the launcher's ranks"):
+    dist.init_process_group("frogzmq")
+"""
+
 
 def run_python(code: str, **variables: str) -> str:
     command = [sys.executable, "-c", code]
@@ -95,3 +105,7 @@ def test_importing_torch_changes_only_what_is_documented() -> None:
 
 def test_deferred_patches_reach_a_script_that_never_calls_register(machines) -> None:
     run_python(EARLY_IMPORTS, RANK="0", FROGZMQ_RUNTIME_DIR=str(machines(1)[0]))
+
+
+def test_hidden_rank_is_explained_if_the_backend_is_registered_later() -> None:
+    run_python(LATE_REGISTRATION, RANK="0", FROGZMQ_NNODES="2", FROGZMQ_AUTOLOAD="0")
