@@ -28,7 +28,10 @@ def train(system: str, rank: int, prompts: int, steps: int) -> None:
     """Run the example in this process, and write the time at which each step ended."""
     import torch
 
+    import frogzmq
+
     if system == "gloo":
+        frogzmq.register()  # prevents an occasional abort of Gloo at exit
         torch.distributed.init_process_group("gloo")
     import trl
     from transformers import TrainerCallback
