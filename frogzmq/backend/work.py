@@ -126,7 +126,8 @@ class FrogFuture(torch.futures.Future[Any]):
     def complete_with(self, compute: Callable[[], Any]) -> None:
         """Complete the future with the result of ``compute()``, or with the error that it raises."""
         # torch runs the callbacks with the current device of the completing thread.
-        with accelerator_of(self._devices[0]).select() if self._devices else nullcontext():
+        on_device = accelerator_of(self._devices[0]).select() if self._devices else nullcontext()
+        with on_device:
             try:
                 # torch rejects a result on a GPU that is not among the future's devices.
                 self.set_result(compute())

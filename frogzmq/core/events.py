@@ -191,7 +191,7 @@ StoreEvent: TypeAlias = (
 # -------------------------------------------------- time, links, collectives, jobs
 @dataclass(slots=True)
 class Tick:
-    """`PeerCore.deadline` has passed."""
+    """The timer event, which says that `PeerCore.deadline` has passed."""
 
 
 @dataclass(slots=True)

@@ -33,7 +33,7 @@ factor is high enough for DDP's gradient buckets to reuse the pages of its initi
 
 
 class Extent(NamedTuple):
-    """``size`` bytes at offset ``off`` of segment number ``seg``."""
+    """A range of the arena: ``size`` bytes at offset ``off`` of segment number ``seg``."""
 
     seg: int
     off: int

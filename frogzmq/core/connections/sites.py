@@ -98,7 +98,7 @@ def number_sites(neighbors: Sequence[Collection[int]]) -> tuple[int, ...]:
 
 
 class Probe(NamedTuple):
-    """`PROBE_BYTES` of test data that the driver must send to `peer`."""
+    """A request that the driver send `PROBE_BYTES` of test data to `peer`."""
 
     peer: PeerId
     nonce: int

@@ -53,7 +53,7 @@ COLLECTIVES = tuple(TENSOR_EXTENTS)
 
 @dataclass(frozen=True)
 class RankLayout:
-    """``ranks`` training processes distributed evenly over ``peers`` peers.
+    """An even distribution of ``ranks`` training processes over ``peers`` peers.
 
     All processes run on this machine. Each peer has its own runtime directory and represents one machine.
     """
