@@ -27,7 +27,7 @@ from torch._C._distributed_c10d import (
     _register_work,
 )
 
-from frogzmq.backend import NAME, Duration, to_seconds
+from frogzmq.backend import NAME, Duration, caller_local, to_seconds
 from frogzmq.backend.buffers import concat_bytes, dtype_name, output_buffers, premultiplied, read_unaliased
 from frogzmq.backend.errors import (
     BadTensor,
@@ -108,6 +108,8 @@ UNSUPPORTED_METHODS = {
     "register_abort_hook": _HOOKS_ADVICE,
     "_register_on_completion_hook": "Use Work.get_future().then() instead.",
     "_enable_collectives_timing": "Use torch.profiler instead.",
+    "_start_time_estimate": "Use torch.profiler instead.",
+    "_end_time_estimate": "Use torch.profiler instead.",
     "_wait_for_pending_works": "Wait for each Work, or call barrier().",
 }
 """Maps each unsupported method to the advice that its error message gives."""
@@ -685,7 +687,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     # torch queries both a ``ProcessGroup`` and the ``Backend`` that it returns for a device. This class plays
     # both roles. ``tests/backend/test_answers.py`` checks every attribute against the installed torch.
     supports_splitting = supports_shrinking = supports_coalescing = False
-    supports_time_estimate = supports_window = use_pg_for_symm_mem_rendezvous = False
+    supports_time_estimate = _supports_time_estimate = False
+    supports_abort_hooks = supports_window = use_pg_for_symm_mem_rendezvous = False
     mem_allocator = None
     options: Any = None  # torch stores attributes on this if it believes the group is a Gloo group.
 
@@ -734,6 +737,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     @property
     def _device_types(self) -> list[torch.device]:
+        # While it creates a group, torch 2.16 attaches its flight recorder to the C++ backend of each device.
+        # This group has no such backend.
+        if caller_local("_new_process_group_helper", "pg") is self:
+            return []
         accelerator = available_accelerator()
         return [_CPU] if accelerator is None else [_CPU, accelerator]
 

@@ -86,9 +86,9 @@ def test_every_override_that_cpp_looks_up_is_defined():
             r"(?:PYBIND11|WORK)_OVERRIDE\w*\((?:[^,()]|\([^()]*\))*?(?:,\s*)?ProcessGroup,\s*(\w+)", text
         )
     )
-    override_names |= set(re.findall(r'"(\w+)"', text)) - {"get_future"}
+    override_names |= set(re.findall(r'"(\w+)"', text)) - public(Work) - {"__qualname__"}
     assert len(override_names) > 15
-    assert not override_names - frogzmq_attributes(FrogProcessGroup)
+    assert sorted(override_names - frogzmq_attributes(FrogProcessGroup)) == []
 
 
 def query_capabilities(rank: int, size: int) -> dict[str, Any]:

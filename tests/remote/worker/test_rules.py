@@ -73,7 +73,9 @@ def test_machines_without_a_worker_are_asked_rarely_until_they_reconnect():
 
 def test_a_reply_with_the_largest_instructions_fits(tmp_path):
     keys = load_or_create(tmp_path)
-    sealed = seal_instruction(keys, [keys.public], make_spec(arguments=["x" * (limits.INSTRUCTION_BYTES - 1000)]))
+    sealed = seal_instruction(
+        keys, [keys.public], make_spec(arguments=["x" * (limits.INSTRUCTION_BYTES - 1000)])
+    )
     rows = service._fit([KnownJob(id=JOB, state=JobState.RUNNING, launch=sealed)] * 100)
     assert rows
     assert len(PollReply(jobs=rows).model_dump_json()) < limits.CALL_BYTES - 1000
