@@ -36,7 +36,7 @@ class Call(NamedTuple):
         return Descriptor(self.kind, self.reduce, self.dtype, (self.count,), self.root)
 
 
-NEWER_DTYPES = ("bcomplex32",)
+NEWER_DTYPES = ("bcomplex32", "float8_e5m3fnu")
 """Dtypes that some torch versions lack. ``tests/backend/collectives/test_dtypes.py`` tests them."""
 
 

@@ -11,6 +11,7 @@ The server exits when its standard input is closed.
 
 from __future__ import annotations
 
+import atexit
 import builtins
 import ctypes
 import fcntl
@@ -206,6 +207,8 @@ def main() -> None:
     for name in PRELOAD[kind]:
         importlib.import_module(name)
     gc.freeze()  # collections in the children would otherwise copy most pages
+    if "triton" in sys.modules:  # it comes with CUDA builds of torch, and reports frozen objects as leaks
+        atexit.register(gc.unfreeze)
     gc.enable()
     del sys.path[:2]
     exported = {name: text for name, text in os.environ.items() if name not in before}

@@ -276,6 +276,9 @@ def test_required_dtypes_and_ops_are_supported(table: dict[Cell, str]) -> None:
             else:
                 assert table[dtype, collective, "AVG"] == "correct"
     for dtype in dict.fromkeys(dtype for dtype, _, _ in table):
+        if dtype == "float8_e5m3fnu":  # the protocol has no such dtype
+            assert all("is not supported" in table[dtype, collective, ""] for collective in TRANSFERS)
+            continue
         is_quantized = dtype.startswith(("qint", "quint"))
         assert all(
             ("Quantized" in table[dtype, collective, ""]) == is_quantized for collective in TRANSFERS
