@@ -75,7 +75,7 @@ wheel: $(STAMP)
 	$(BIN)/hatchling build --target sdist
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist dist/*.tar.gz
 	$(BIN)/python -m venv build/wheel/venv
-	$(WHEEL_BIN)/python -m pip install --quiet --no-compile $(PINS) "$$(echo dist/*.whl)[torch]"
+	$(WHEEL_BIN)/python -m pip install --quiet $(PINS) "$$(echo dist/*.whl)[torch]"
 	PATH="$(WHEEL_BIN):$$PATH" sh tools/platforms/installed.sh
 
 exhaustive: $(ECOSYSTEM)
