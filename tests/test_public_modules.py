@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+import frogzmq
+
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
@@ -80,3 +82,7 @@ def test_released_names_stay_public() -> None:
     assert set(DOCUMENTED) - {"frogzmq"} == set(RELEASED)
     for module, names in RELEASED.items():
         assert set(names.split()) <= declared_names(module)
+
+
+def test_tab_completion_lists_the_lazily_imported_names() -> None:
+    assert set(frogzmq.__all__) <= set(dir(frogzmq))

@@ -250,3 +250,46 @@ def call_patched_functions(rank: int, size: int) -> list[str]:
 @pytest.mark.filterwarnings("ignore:`torch.distributed.distributed_c10d._set_pg_timeout` is deprecated")
 def test_torch_patches_do_not_affect_gloo_groups(pool: Pool):
     assert pool.run(call_patched_functions, [0, 0], backend="gloo") == [["ProcessGroup", "0:00:07"]] * 2
+
+
+def gather_into_one_tensor(rank: int, size: int) -> list[int] | None:
+    world: Any = dist.group.WORLD
+    options = dist.GatherOptions()
+    options.rootRank = 1
+    output = torch.zeros(2 * size, dtype=torch.int64) if rank == 1 else None
+    world.gather_single(output, torch.tensor([rank, rank + 10]), options).wait()
+    return None if output is None else output.tolist()
+
+
+@pytest.mark.integration
+def test_gather_single_concatenates_on_the_root(pool: Pool):
+    assert pool.run(gather_into_one_tensor, [0, 0]) == [None, [0, 10, 1, 11]]
+
+
+def poll_coalesced_work(rank: int, size: int) -> list[float]:
+    world: Any = dist.group.WORLD
+    store = world.get_group_store()
+    tensors = [torch.ones(1), torch.full((1,), 2.0)]
+    if rank == 1:
+        store.wait(["polled"])
+    world._start_coalescing(torch.device("cpu"))
+    for tensor in tensors:
+        world.allreduce([tensor])
+    work = world._end_coalescing(torch.device("cpu"))
+    if rank == 0:
+        assert not work.is_over()
+        assert not work.is_completed()
+        store.set("polled", "1")
+    work.synchronize()
+    assert work.is_over()
+    assert work.is_completed()
+    assert work.is_success()
+    assert work.timeout == timedelta(seconds=HOUR_S)
+    with pytest.raises(RuntimeError, match="not defined for this operation"):
+        work._source_rank()
+    return [tensor.item() for tensor in work.result()]
+
+
+@pytest.mark.integration
+def test_coalesced_work_completes_with_its_parts(pool: Pool):
+    assert pool.run(poll_coalesced_work, [0, 0], timeout_s=HOUR_S) == [[2.0, 4.0]] * 2

@@ -571,3 +571,8 @@ def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader(tm
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]
     peer_socket.close()
+
+
+def test_options_are_hashable_and_print_as_a_call() -> None:
+    assert len({Options(order="rank"), Options(order="rank"), Options()}) == 2
+    assert repr(Options(verify=True)) == "frogzmq.Options(mode=None, order=None, receipts=None, verify=True)"

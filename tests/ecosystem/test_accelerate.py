@@ -614,3 +614,24 @@ def test_the_example_runs_under_torchrun(peer, tmp_path):
     assert result.returncode == 0, result.stderr
     assert float(re.findall(r"epoch 2: .* accuracy (\S+)", result.stdout)[-1]) > 0.85
     assert (tmp_path / "digits-model" / "model.safetensors").exists()
+
+
+def use_helpers():
+    accelerator, model, optimizer, loader = create_regression(epochs=1)
+    assert len(loader.dataset) == 35
+    report = accelerator.on_main_process(lambda: "reported")
+    for (x,) in loader:
+        loss = torch.tensor(0.5)
+        assert accelerator.reduce(loss, "mean") == loss
+        with pytest.raises(ConfigError, match=r"reduce\(\) cannot combine"):
+            accelerator.reduce(torch.tensor(len(x)))
+        fit(accelerator, model, optimizer, x)
+    accelerator.end_training()
+    return report()
+
+
+def test_only_the_leader_runs_on_main_process_and_only_losses_can_be_reduced(members):
+    started = members.start(use_helpers, use_helpers)
+    members.finish()
+    assert [member.error for member in started] == [None, None]
+    assert {member.value for member in started} == {"reported", None}

@@ -546,3 +546,22 @@ def test_torchrun_starts_members_of_the_other_package(peer, tmp_path):
     first, second = (line for line in finished.stdout.splitlines() if line.startswith("result"))
     assert first == second
     assert len(list(Path(tmp_path, "lightning_logs").iterdir())) == 1
+
+
+def save_every_fourth_step(directory):
+    import lightning.pytorch as pl
+
+    from frogzmq.integrations.lightning import TeamStrategy
+
+    module = make_module()
+    periodic = pl.callbacks.ModelCheckpoint(directory, "{step}", every_n_train_steps=4, save_top_k=-1)
+    options = BARE | {"enable_checkpointing": True, "callbacks": [periodic], "max_epochs": 3}
+    trainer = pl.Trainer(strategy=TeamStrategy(exchange=DiLoCo(module, every=3)), **options)
+    trainer.fit(module, DataLoader(TRAIN, len(TRAIN) // 3, drop_last=True), DataLoader(VALIDATION, 8))
+    return trainer.global_step, trainer.current_epoch
+
+
+def test_diloco_saves_once_every_n_train_steps(members, tmp_path):
+    directory = tmp_path / "models"
+    assert values_of(members, *members.start(partial(save_every_fourth_step, directory))) == [(9, 3)]
+    assert sorted(path.stem for path in directory.glob("*.ckpt")) == ["step=4", "step=8"]

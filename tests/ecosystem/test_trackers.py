@@ -329,3 +329,9 @@ def test_when_a_failed_tracker_is_tried_again(monkeypatch, fails_to_start, error
         clock.return_value = now
         guard.call(fail)
     assert attempts == expected
+
+
+def test_a_tracker_that_has_not_started_contains_nothing():
+    tracker = trackers.NullTracker()
+    tracker.config["lr"] = 0.1
+    assert next(iter(tracker.config), None) is None  # with only __getitem__, iteration would never end

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import shutil
 import sys
 from copy import deepcopy
@@ -438,3 +439,36 @@ def costs_of_datasets():
 def test_token_counts_are_read_only_where_that_is_cheap(members):
     (costs,) = finished(members, *members.start(costs_of_datasets))
     assert costs == [[3, 20, 7, 1], [3, 20, 7, 1], [7, 3], None, None, None, None]
+
+
+def save_state_and_metrics(directory):
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    trainer = make_trainer(directory, max_steps=2, **SGD)
+    prepare_trainer(trainer)
+    trainer.save_metrics("train", trainer.train().metrics)
+    trainer.save_state()
+
+
+def test_a_member_saves_its_state_and_metrics(members, tmp_path):
+    finished(members, *members.start(partial(save_state_and_metrics, tmp_path / "out")))
+    assert json.loads((tmp_path / "out" / "trainer_state.json").read_text())["global_step"] == 2
+    assert "train_loss" in json.loads((tmp_path / "out" / "all_results.json").read_text())
+
+
+def apply_flags_to_a_prepared_trainer(directory):
+    from frogzmq.integrations.transformers import prepare_trainer
+    from frogzmq.programs.hooks import Hooks
+    from frogzmq.programs.training_runs import prepare_training
+
+    trainer = make_trainer(directory)
+    prepare_trainer(trainer)
+    options = trainer.team_options
+    prepare_training(Hooks("team", exchange="int8"), trainer)
+    assert trainer.team_options is options
+
+
+def test_the_flags_of_team_leave_a_prepared_trainer_alone(members, tmp_path):
+    (member,) = members.start(partial(apply_flags_to_a_prepared_trainer, tmp_path))
+    finished(members, member)
+    assert "the flags of --team do not apply" in member.log

@@ -44,6 +44,7 @@ def test_tensors_equal_those_of_the_safetensors_library(tmp_path, padding):
     for name, stored in checkpoint.tensors.items():
         tensor = stored[...]
         assert (tensor.dtype, tensor.shape) == (expected[name].dtype, expected[name].shape)
+        assert stored.get_shape() == list(tensor.shape)
         assert torch.equal(tensor.double(), expected[name].double())
         assert tensor.data_ptr() % tensor.element_size() == 0
 

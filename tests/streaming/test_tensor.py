@@ -201,3 +201,8 @@ def test_model_that_was_made_resident_can_be_copied(path):
     make_resident(model)
     assert not streams_of(model)
     torch.testing.assert_close(backward_pass(copy.deepcopy(model)), backward_pass(make_model()))
+
+
+def test_printing_a_weight_does_not_read_it(weight):
+    assert f"blocks.2.down.weight, [{WIDTH}, {WIDTH}], torch.float32" in repr(weight)
+    assert weight.stream.waited_s == 0

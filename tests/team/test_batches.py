@@ -12,6 +12,7 @@ from support.loops import (
     EXCHANGES,
     ROWS,
     SAMPLES,
+    Stream,
     Trainer,
     check_equals_single_process,
     check_finished,
@@ -97,3 +98,29 @@ def test_an_endless_run_has_no_length(in_process):
     batches = Trainer().team.batches(ROWS, BATCH, sys.maxsize)
     with pytest.raises(TypeError, match="number of steps is unknown"):  # progress bars catch only this
         len(batches)
+
+
+def test_batches_are_true_without_a_length_and_pass_on_a_thrown_error(in_process):
+    batches = Trainer().team.batches(Stream(), BATCH, 1, micro_batch_size=4)
+    with pytest.raises(TypeError, match="number of steps is unknown"):
+        len(batches)
+    assert batches
+    assert next(batches)
+    with pytest.raises(KeyError, match="thrown"):
+        batches.throw(KeyError("thrown"))
+    assert next(batches, None) is None
+
+
+def lineages_by_step():
+    trainer = Trainer()
+    lineages = []
+    for batch in trainer.team.batches(ROWS, BATCH, 1):
+        trainer.train_on(batch)
+        lineages.append(trainer.team.lineage)
+    return lineages
+
+
+def test_each_step_has_a_new_lineage_that_all_members_share(scripted):
+    a, b = scripted.run(lineages_by_step, lineages_by_step)
+    assert a.value == b.value
+    assert len(set(a.value)) == SAMPLES // BATCH

@@ -117,3 +117,11 @@ def test_a_member_is_called_slow_by_its_fixed_cost():
     assert slow_member([Pace(100.0), DISK_BOUND], 16, 1) == (1, pytest.approx(1 / 0.16))
     assert slow_member([Pace(100.0), DISK_BOUND], 128, 1) is None
     assert slow_member([DISK_BOUND, DISK_BOUND], 2, 1) is None
+
+
+def test_the_forecast_for_prefetching_equals_the_later_assignment():
+    planner = PiecePlanner(view_of(100.0, 300.0), EqualPieces(8, 2))
+    forecast = planner.forecast(0, [(8, 100)])
+    assert [schedule.count(spans) for spans in forecast] == [2, 6]
+    run_step(planner, [Pace(100.0), Pace(300.0)])
+    assert planner.assign(0, [(8, 100)]) == forecast

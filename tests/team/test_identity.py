@@ -17,6 +17,7 @@ from support.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, Team
+from frogzmq.team.setup.settings import model_fields
 from frogzmq.team.state.content import Content
 
 STEPS = 24
@@ -209,3 +210,12 @@ def test_a_member_without_nnodes_follows_the_teams(scripted: ScriptedTeam) -> No
     team = scripted.start(*(partial(train, script) for script in scripts))
     scripted.advance_until(lambda: all("2 of at least 3 have joined" in member.log for member in team), *team)
     assert not any(member.notes for member in team)
+
+
+def test_many_unnumbered_tensors_share_fields_that_still_locate_a_difference() -> None:
+    names = [first + second for first in "abcdefghij" for second in "abcdefghij"]
+    model = nn.ParameterDict({name: torch.zeros(2) for name in names})
+    before = model_fields(model)
+    model["cb"] = torch.zeros(3)
+    changed = dict(model_fields(model).items() - before.items())
+    assert changed == {"model.ca to cb": "float32 [2] (ca), float32 [3] (cb)"}

@@ -37,3 +37,11 @@ def test_drop_last_shortens_a_stream_without_a_length():
 def test_a_loader_without_batches_is_refused():
     with pytest.raises(ConfigError, match="Pass batch_size or a batch_sampler"):
         loaders.take_apart(DataLoader(ROWS, None), "caller")
+
+
+def test_drop_last_passes_the_epoch_to_a_stream():
+    epochs = []
+    stream = Stream()
+    stream.set_epoch = epochs.append
+    loaders.take_apart(DataLoader(stream, 10, drop_last=True), "caller").dataset.set_epoch(3)
+    assert epochs == [3]

@@ -375,3 +375,16 @@ def make_invalid_calls(rank: int, size: int) -> None:
 @two_ranks
 def test_invalid_calls_are_rejected_and_the_group_stays_usable(pool: Pool, placement: list[int]) -> None:
     pool.run(make_invalid_calls, placement)
+
+
+def send_to_departed_rank(rank: int, size: int) -> None:
+    if rank == 0:
+        return  # The pool now destroys this rank's group.
+    for call in (dist.recv, dist.send):  # The receive waits until rank 0 has left.
+        with pytest.raises(dist.DistBackendError, match=r"rank 0 .* has left the group"):
+            call(torch.ones(1_000_000), 0)
+
+
+@two_ranks
+def test_large_send_to_a_rank_that_has_left_fails(pool: Pool, placement: list[int]) -> None:
+    pool.run(send_to_departed_rank, placement, timeout_s=HOUR_S)
