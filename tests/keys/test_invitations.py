@@ -145,3 +145,14 @@ def test_the_two_kinds_of_invitation_are_distinguished(tmp_path):
         enrollment_request({"FROGZMQ_INVITATION": token} | HOSTS)
     assert "does not pair machines" in frogzmq(tmp_path, "join", VALID.encode(), code=2)
     assert "needs --reusable" in frogzmq(tmp_path, "invite", "--output", "file", code=2)
+
+
+def test_printed_invitation_omits_its_secret():
+    invitation = make_invitation(1000)
+    assert str(invitation) == repr(invitation) == "Invitation(expires_at=1000)"
+
+
+def test_directory_that_cannot_be_created_is_refused_with_the_remedy(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(ConfigError, match=r"Cannot leave this machine's address .* Set FROGZMQ_ENROLL_DIR"):
+        enrollment_directory.prepare_directory(tmp_path / "file" / "addresses")

@@ -304,3 +304,17 @@ def test_extent_larger_than_the_segment_size_gets_its_own_segment(
     assert rank.view(*extents[3])[-1] == 77
     assert isinstance(extents[0], Extent)
     setup.arena.close()
+
+
+@pytest.mark.parametrize(("free_bytes", "used"), [(PAGE_BYTES, "first"), (0, "second")])
+def test_disk_without_sparse_files_is_used_if_the_lease_itself_fits(small, monkeypatch, free_bytes, used):
+    def create_mapped(path, size, real=shared_memory.create_mapped):
+        if path.parent == small.first and size > free_bytes:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return real(path, size)
+
+    monkeypatch.setattr(shared_memory, "create_mapped", create_mapped)
+    extent = small.arena.lease("rank", PAGE_BYTES)
+    assert (getattr(small, used) / f"{arena_module.PREFIX}{extent.seg}").exists()
+    small.arena.view(*extent)[0] = 5
+    assert ArenaMap(small.arena.paths).view(*extent)[0] == 5

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from frogzmq.files import write_atomic
-from frogzmq.platform import files
+from frogzmq.platform import PORTABLE, files
 
 CREATE = os.O_RDWR | os.O_CREAT
 HOLDER = """
@@ -135,3 +135,15 @@ def test_rename_unless_exists_keeps_the_first_file(tmp_path: Path) -> None:
         files.rename_unless_exists(second, target)
     assert target.read_bytes() == b"first"
     assert not first.exists()
+
+
+@pytest.mark.skipif(PORTABLE, reason="needs syncfs")
+@pytest.mark.parametrize("status", [0, -1])
+def test_many_files_are_flushed_one_by_one_only_if_syncfs_fails(tmp_path, monkeypatch, status):
+    paths = [tmp_path / str(number) for number in range(files.MAX_SINGLE_SYNCS + 1)]
+    flushed = []
+    monkeypatch.setattr("frogzmq.platform.linux.files._libc.syncfs", lambda fd: status)
+    monkeypatch.setattr(files, "sync_file", flushed.append)
+    monkeypatch.setattr(files, "sync_directory", flushed.append)
+    files.sync_many(iter(paths), [tmp_path])
+    assert flushed == ([] if status == 0 else [*paths, tmp_path])

@@ -60,3 +60,11 @@ def test_overflow_gives_infinity_in_any_thread_regardless_of_numpy_errstate():
 @pytest.mark.parametrize(("name", "op"), [("bool", ReduceOp.AVG), ("float32", ReduceOp.BAND)])
 def test_unsupported_reductions_have_no_small_kernel(name, op):
     assert small_kernel(name, op, 2 if op == ReduceOp.AVG else 0) is None
+
+
+def test_kernel_for_numpy_1_ignores_overflow_too(monkeypatch):
+    monkeypatch.setattr(np, "__version__", "1.26.4")
+    kernel = small_kernel.__wrapped__("float32", ReduceOp.SUM, 0)  # bypasses the cache
+    inputs = [np.array([np.finfo("float32").max, 1], np.float32).view(np.uint8)] * 2
+    with np.errstate(all="raise"):
+        assert kernel(inputs) == np.array([np.inf, 2], np.float32).tobytes()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from support.environments import Worker, added, build_wheel
-from support.waiting import wait_until
+from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.platform import processes, signals
@@ -304,3 +304,12 @@ def test_frogzmq_and_its_backend_work_on_top_of_the_real_environment(worker: Wor
     assert worker.run(python, "-m", "frogzmq", "--version").startswith("frogzmq")
     script = "import lib, torch.distributed as dist; print('frogzmq' in dist.Backend.backend_list)"
     assert worker.run(python, "-c", script) == "True"
+
+
+def test_a_stopped_job_does_not_wait_for_another_jobs_installation(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(environments, "_cache_key", lambda *_: "key")
+    worker.cancel.set()
+    with ThreadPoolExecutor(1) as pool, environments._key_locks.hold((worker.cache, "key"), lambda: None):
+        assert isinstance(pool.submit(worker.prepare, "lib").exception(DEADLINE_S), environments.Canceled)

@@ -4,6 +4,7 @@ import os
 import random
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -361,3 +362,11 @@ def test_editing_any_source_file_sends_under_1_mb_to_three_workers(root):
         path = next(path for path in sorted(root.glob("pkg/*")) if path.read_bytes() in largest)
         path.write_text(path.read_text() + "lr = 0.1\n")
         assert 0 < 3 * sum(chunk.size for chunk in chunks() - before) < 800_000  # messages need the rest
+
+
+def test_a_shared_model_has_only_its_selected_files(root, tmp_path, monkeypatch):
+    write(tmp_path, {"cache/model.safetensors": "weights", "cache/model.onnx": "another format"})
+    located = SimpleNamespace(name="owner/model", root=tmp_path / "cache", files=["model.safetensors"])
+    monkeypatch.setattr("frogzmq.remote.huggingface.locate", lambda *_: located)
+    found, _ = check(root, shares=["hf:owner/model"])
+    assert [(model.name, model.size) for model in found.models] == [("owner/model", len("weights"))]

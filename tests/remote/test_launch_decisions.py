@@ -236,3 +236,12 @@ def test_a_launcher_that_returns_from_an_outage_waits_for_the_other_workers(had_
         assert not supervisor.is_done
     supervisor.tick(100.0 + rules.ABSENCE_GRACE_S)
     assert supervisor.is_done
+
+
+def test_a_machine_is_unreachable_until_it_reports_the_job_or_denies_having_it():
+    job = Job(elastic=True, attached_later=True)
+    job.report(A, RUNNING)
+    job.report(B, OFFLINE)
+    assert list(filter(job.supervisor.is_unreachable, [A, B, C])) == [B, C]
+    job.report(C, Absence(Cause.NO_JOB))
+    assert not job.supervisor.is_unreachable(C)

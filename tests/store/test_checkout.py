@@ -17,7 +17,7 @@ from frogzmq.errors import ConfigError, StoreFull, WireError
 from frogzmq.platform import files
 from frogzmq.store.checkout import checkout, is_intact
 from frogzmq.store.disk import MissingChunks, Store
-from frogzmq.store.importing import add_path
+from frogzmq.store.importing import add_bytes, add_path
 from frogzmq.store.listing import FileEntry
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs links or permission bits")
@@ -333,3 +333,21 @@ def test_a_store_on_a_disk_that_fills_up(tmp_path, other, manifest, small_disk):
         (small_disk / "filler").unlink()
         transfer(other, store, manifest)
         assert store.check(manifest.digest, read=True)
+
+
+@pytest.mark.parametrize("owner", ["nobody", "alice"])
+def test_staging_directory_must_have_the_same_owner_as_new_files(tmp_path, store, monkeypatch, owner):
+    """NFS with squashed users reports that this user's files belong to ``nobody``."""
+
+    def access_of(target, real=files.access_of, **options):
+        access = real(target, **options)
+        return access._replace(is_own=False, owner=owner if access.is_directory else "nobody")
+
+    manifest = add_bytes(store, b"weights", store.commit)
+    monkeypatch.setattr(files, "access_of", access_of)
+    if owner == "nobody":
+        checkout(store, manifest.digest, tmp_path / "copy")
+        assert (tmp_path / "copy").read_bytes() == b"weights"
+    else:
+        with pytest.raises(ConfigError, match="is a link or belongs to another user"):
+            checkout(store, manifest.digest, tmp_path / "copy")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import subprocess
@@ -202,3 +203,19 @@ def test_progress_on_a_terminal_is_a_bar_that_leaves_stdout_alone(capsys, monkey
     assert out == "digest\n"
     assert "Adding [data]" in err
     assert "5.0/10.0 MiB" in err
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_a_note_during_progress_is_printed_literally_on_stderr(capsys, monkeypatch, is_terminal):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    with progress.ProgressBars() as bars:
+        bars.note("Skipping [red] :frog:")
+    out, err = capsys.readouterr()
+    assert not out
+    assert "Skipping [red] :frog:" in err
+
+
+def test_the_store_package_lists_its_lazy_names():
+    package = importlib.import_module("frogzmq.store")
+    assert set(package.__all__) <= set(dir(package))

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
+from support.peernet import identity
 
 from frogzmq.core.connections.flow_control import MIN_COST, STALL_TIMEOUT_S, FlowControl
 from frogzmq.core.effects import Effect, Send, SendChunk
+from frogzmq.core.peer import PeerCore
+from frogzmq.core.settings import CoreSettings
 from frogzmq.types import Digest, GroupId, PeerId, Role
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages.connections import Credit
@@ -192,3 +197,27 @@ def test_credit_count_continues_after_a_suspend_and_resets_after_a_restart() -> 
         flow.on_peer_up(BOB, instance)
         flow.on_reconnected(BOB, out)
         assert out == expected
+
+
+def test_refund_for_a_dropped_chunk_lets_one_queued_chunk_leave() -> None:
+    core = PeerCore(identity(1, "a"), CoreSettings(), Random(1))
+    core.flow_control, _ = with_chunks(4)
+    assert sent_chunks(core.refund_credit(BOB, SIZE)) == [(1, 2)]
+
+
+def test_store_counts_a_link_as_sending_until_it_stalls() -> None:
+    core = PeerCore(identity(1, "a"), CoreSettings(), Random(1))
+    assert not core.store_links.is_sending(BOB, 100.0)
+    core.flow_control.on_peer_up(BOB, "1")
+    core.flow_control.on_progress(BOB, 100.0)
+    assert core.store_links.is_sending(BOB, 100.0 + STALL_TIMEOUT_S / 2)
+    assert not core.store_links.is_sending(BOB, 100.0 + STALL_TIMEOUT_S)
+
+
+def test_store_sees_that_a_link_is_still_connecting() -> None:
+    core = PeerCore(identity(1, "a"), CoreSettings(), Random(1))
+    other = identity(2, "b")
+    assert not core.store_links.is_connecting(other.peer)
+    core.peers.connect_for_job(other, 0.0)
+    assert core.store_links.is_connecting(other.peer)
+    assert not core.store_links.is_up(other.peer)

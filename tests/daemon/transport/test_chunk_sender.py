@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import random
+import time
+from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -137,3 +140,34 @@ def test_retransmission_takes_a_lane_with_its_digest(link):
         link.send(0)
         link.workers.finish()
         assert link.receive(1) == {0: (digest, floats(0))}
+
+
+@contextmanager
+def queueing(link):
+    """Keep the chunks that are sent in the scheduler's queue, as a slow uplink does."""
+    transport = link.one.transport
+    transport.attached[link.peer].open_lanes()
+    with patch.multiple(transport.scheduler, paces=lambda lanes: True, dispatch=lambda now: None):
+        yield transport
+
+
+@pytest.mark.parametrize("proves_slow", [False, True])
+def test_queued_chunk_is_compressed_if_the_link_proves_slow_meanwhile(link, proves_slow):
+    with queueing(link) as transport:
+        link.send(0)
+        link.workers.finish()
+    link.compresses = proves_slow
+    transport.scheduler.dispatch(time.monotonic())
+    assert link.receive(1) == {0: (digest_chunk(floats(0)), floats(0))}
+    assert (link.stats.bytes_saved > 0) == proves_slow
+
+
+def test_cost_of_a_dropped_chunk_is_reported_once(link):
+    with queueing(link) as transport:
+        for seq in (100, 101):
+            link.open_op(seq)
+            link.send(0, seq=seq)
+            link.workers.finish()
+    assert transport.scheduler.drop_chunks(CHUNK.gid, 100)
+    assert transport.pop_dropped_costs() == [(link.peer, SIZE)]
+    assert transport.pop_dropped_costs() == []

@@ -9,7 +9,7 @@ import zmq
 from support.ports import free_port
 from support.waiting import wait_until
 
-from frogzmq.daemon.transport.link import Credentials, Link
+from frogzmq.daemon.transport.link import LOSSY_PATH_LANE_FACTOR, Credentials, Link
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
 
 pytestmark = pytest.mark.integration
@@ -65,3 +65,16 @@ def test_shared_link_receives_on_every_lane(router: tuple[ZmqContext, ZmqSocket]
     assert len(watched) == LANES
     link.close()
     new_listener.close(0)
+
+
+def test_lossy_path_gets_more_lanes_only_once(router: tuple[ZmqContext, ZmqSocket]) -> None:
+    context, listener = router
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    listener.bind(endpoint)
+    link = Link(context, Credentials("a", "1", b"", b""), endpoint, "", LANES)
+    wait_up(link)
+    link.open_lanes()
+    for _ in range(2):
+        link.add_lanes()
+        assert len(link.lane_set.lanes) == LANES * LOSSY_PATH_LANE_FACTOR
+    link.close()

@@ -292,3 +292,9 @@ def test_lower_bounds_count_the_machines_behind_an_uplink_as_one() -> None:
     assert Layout.model_validate(data).total_bandwidth_bound_s(8_000_000) == pytest.approx(4 * 64 / 60)
     output = CliRunner().invoke(app, ["floor", "buildings"]).output
     assert "west             up 20 down 100 Mbit/s: 3.215 s" in output
+
+
+def test_list_shows_every_layout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("frogzmq.workbench.lab.main.list_labs", list)
+    result = CliRunner().invoke(app, ["list"], catch_exceptions=False)
+    assert [line.split()[0] for line in result.output.splitlines()] == sorted(known_layouts())

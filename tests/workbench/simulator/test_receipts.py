@@ -114,6 +114,7 @@ def test_bit_flip_after_reduction_is_detected_and_attributed_to_its_machine() ->
     found = difference(cluster)
     assert found is not None
     assert (found.seq, found.machines, found.ranks) == (2, ("B",), (1,))
+    assert "machine B (rank 1)" in str(found)
     assert any("Operation 2" in note and "machine B (rank 1)" in note for note in cluster.notes)
 
 

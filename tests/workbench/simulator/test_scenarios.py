@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -129,3 +130,13 @@ def test_simulated_gossip_message_sizes_are_close_to_the_real_sizes() -> None:
     for message in gossip_messages:
         real_bytes = MESSAGE_OVERHEAD_BYTES + len(frames.encode(message))
         assert 0.6 < size_of(message) / real_bytes < 1.6, type(message).__name__
+
+
+@pytest.mark.parametrize(("cut", "sizes"), [({"peers": 1}, [1, 5]), ({"parts": 3}, [2, 2, 2])])
+def test_cut_divides_the_peers_as_requested(cut: dict[str, int], sizes: list[int]) -> None:
+    events = [{"at": "1s", "do": "cut", **cut}]
+    simulation = Simulation(
+        Scenario.model_validate({"about": "", "peers": 6, "lasts": "2s", "events": events})
+    )
+    simulation.run()
+    assert sorted(Counter(node.partition for node in simulation.swarm.live_nodes()).values()) == sizes
