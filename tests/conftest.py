@@ -36,7 +36,7 @@ FORK_SERVERS = pytest.StashKey[Path]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="regenerate recorded outputs and screenshots")
-    parser.addoption("--exhaustive", action="store_true", help="test every combination (30 minutes longer)")
+    parser.addoption("--exhaustive", action="store_true", help="also run the tests marked exhaustive")
     parser.addoption(
         "--repeats",
         action="store_true",

@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -145,6 +146,11 @@ class Pool:
 
     def close(self) -> None:
         """Stop all ranks and peers."""
+        for rank in self._ranks:
+            rank.sock.close()  # An idle rank then exits. Killing it would lose its coverage data.
+        for rank in self._ranks:
+            with suppress(subprocess.TimeoutExpired):
+                rank.process.wait(DEADLINE_S)
         self._replace(list(self._ranks))
         try:
             self.fleet.close()
