@@ -97,8 +97,7 @@ def register() -> None:
     """Register the `frogzmq` backend with `torch.distributed`.
 
     This normally happens automatically during `import torch` or `import frogzmq`. Call it if autoloading is
-    turned off with `FROGZMQ_AUTOLOAD=0`, or if the process receives a launcher's `FROGZMQ_STORE` only after
-    `import torch`. It imports torch, and calling it again is harmless.
+    turned off with `FROGZMQ_AUTOLOAD=0`. It imports torch, and calling it again is harmless.
 
     Example:
         ```python

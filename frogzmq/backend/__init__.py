@@ -6,9 +6,7 @@ Importing this package does not import torch.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from datetime import timedelta
-from functools import cache, partial
 from types import FrameType
 from typing import Any, TypeAlias
 
@@ -38,15 +36,3 @@ def caller_local(function: str, name: str) -> Any:
     while frame is not None and frame.f_code.co_name != function:
         frame = frame.f_back
     return frame.f_locals.get(name) if frame is not None else None
-
-
-@cache
-def wrap_env_handler(wrapper: Callable[..., Any]) -> None:
-    """Make ``env://`` call ``wrapper(previous_handler, url, **options)``. Each wrapper is installed once.
-
-    torch has no public API for this. If its private table is missing, torch's own ``env://`` is used. That
-    works too, because the launcher sets MASTER_ADDR and MASTER_PORT.
-    """
-    handlers = getattr(sys.modules.get("torch.distributed.rendezvous"), "_rendezvous_handlers", {})
-    if "env" in handlers:
-        handlers["env"] = partial(wrapper, handlers["env"])

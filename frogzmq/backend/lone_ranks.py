@@ -10,7 +10,6 @@ import os
 import sys
 from collections.abc import Callable, Iterable
 
-from frogzmq.backend import wrap_env_handler
 from frogzmq.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -42,19 +41,16 @@ def hide_variables(names: Iterable[str]) -> None:
     """Remove a launcher's variables from the environment. If it has started several processes, watch."""
     environ = os.environ  # noqa: TID251
     hidden_variables.update({name: environ.pop(name) for name in names if name in environ})
-    if "RANK" in hidden_variables:
-        wrap_env_handler(explain_hidden_rank)
     env = launcher_environment()
     counts = [env.get(name, "") for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE", "FROGZMQ_NNODES")]
     if hidden_variables and any(count.rpartition(":")[2] not in ("", "1") for count in counts):
         watch()
 
 
-def explain_hidden_rank(original: Callable[..., object], url: str, **kwargs: object) -> object:
-    """Call the ``env://`` handler ``original``, or raise ``ConfigError`` if it needs the hidden rank."""
+def check_rank_is_visible(url: str) -> None:
+    """Raise ``ConfigError`` if an ``env://`` URL needs the variable ``RANK``, and it has been hidden."""
     if "RANK" in hidden_variables and "RANK" not in os.environ and "rank=" not in url:  # noqa: TID251
         raise ConfigError(f"init_process_group() cannot find this process's rank. {HIDDEN_ADVICE}")
-    return original(url, **kwargs)
 
 
 def watch(strict_check: Callable[[], None] | None = None) -> None:

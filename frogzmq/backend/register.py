@@ -12,7 +12,7 @@ from functools import cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.backend import NAME, backend_names, caller_local, lone_ranks, torch_version, wrap_env_handler
+from frogzmq.backend import NAME, backend_names, caller_local, lone_ranks, torch_version
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 def register(*, is_autoload: bool = False) -> None:
     """Register the backend and the ``frogzmq://`` init method. Calling this again is harmless.
 
-    With ``is_autoload``, the program has only imported torch and may never use frogzmq. Its ``env://`` is
-    then left alone, unless a frogzmq launcher has started it.
+    With ``is_autoload``, the program has only imported torch and may never use frogzmq. Whatever can wait
+    for the first group is then skipped, unless a frogzmq launcher has started the program.
     """
     import torch.distributed as dist
 
@@ -36,7 +36,6 @@ def register(*, is_autoload: bool = False) -> None:
     _register_rendezvous()
     if is_autoload and not _has_frogzmq_launcher():
         return
-    wrap_env_handler(_env_url_handler)
     _prevent_group_leak()
     env = lone_ranks.launcher_environment()
     if "FROGZMQ_STORE" in env and env.get("WORLD_SIZE", "1") != "1":
@@ -67,7 +66,11 @@ def _register_rendezvous() -> None:
     rendezvous: Any = import_module("torch.distributed.rendezvous")
     with suppress(RuntimeError):  # It is already registered if frogzmq was reloaded.
         rendezvous.register_rendezvous_handler(NAME, _frogzmq_url_handler)
-    # This cannot be deferred: for env:// and tcp://, torch opens the store before it calls the backend.
+    # These cannot be deferred: torch opens the store before it calls the backend, and a process may receive a
+    # launcher's variables at any time. If the private names are gone, torch's own store at MASTER_ADDR works.
+    handlers = getattr(rendezvous, "_rendezvous_handlers", {})
+    if "env" in handlers:
+        handlers["env"] = partial(_env_url_handler, handlers["env"])
     if hasattr(rendezvous, "_create_c10d_store"):
         rendezvous._create_c10d_store = partial(_open_store, rendezvous._create_c10d_store)
 
@@ -79,12 +82,12 @@ def _frogzmq_url_handler(url: str, **kwargs: Any) -> Any:
 
 
 def _env_url_handler(original: Any, url: str, **kwargs: Any) -> Any:
+    lone_ranks.check_rank_is_visible(url)
     if not _has_frogzmq_launcher():
         return original(url, **kwargs)
     from frogzmq.backend.rendezvous.init_method import rendezvous_from_env
 
-    # If the rank was hidden before this wrapper was installed, the check in `original` would come too late.
-    return lone_ranks.explain_hidden_rank(partial(rendezvous_from_env, original), url, **kwargs)
+    return rendezvous_from_env(original, url, **kwargs)
 
 
 def _open_store(original: Any, *args: Any, **kwargs: Any) -> Any:

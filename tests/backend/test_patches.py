@@ -85,6 +85,16 @@ with pytest.raises(Exception, match="has hidden the launcher's ranks"):
     dist.init_process_group("frogzmq")
 """
 
+LATE_VARIABLES = """
+import os
+store = os.environ.pop("FROGZMQ_STORE")
+os.environ.pop("FROGZMQ_NNODES", None)
+import torch.distributed as dist
+
+os.environ["FROGZMQ_STORE"] = store
+print(type(next(dist.rendezvous("env://"))[0]))
+"""
+
 
 def run_python(code: str, **variables: str) -> str:
     command = [sys.executable, "-c", code]
@@ -95,11 +105,14 @@ def test_importing_torch_changes_only_what_is_documented() -> None:
     output = run_python(AUTOLOAD, TORCH_DEVICE_BACKEND_AUTOLOAD="0")
     installed, launched, repeated = map(json.loads, output.splitlines())
     registration = re.compile(r"\.(frogzmq|FROGZMQ|backend_list)\b")
-    assert [path for path in installed if not registration.search(path)] == [
+    assert sorted(path for path in installed if not registration.search(path)) == [
         "torch.distributed.rendezvous._create_c10d_store",
         "torch.distributed.rendezvous._create_c10d_store.__code__",
+        "torch.distributed.rendezvous._env_rendezvous_handler.__code__",
+        "torch.distributed.rendezvous._rendezvous_handlers.env",
+        "torch.distributed.rendezvous._rendezvous_handlers.env.__code__",
     ]
-    assert "torch.distributed.rendezvous._rendezvous_handlers.env" in launched
+    assert "torch.distributed.nn" in launched
     assert repeated == []
 
 
@@ -109,3 +122,11 @@ def test_deferred_patches_reach_a_script_that_never_calls_register(machines) -> 
 
 def test_hidden_rank_is_explained_if_the_backend_is_registered_later() -> None:
     run_python(LATE_REGISTRATION, RANK="0", FROGZMQ_NNODES="2", FROGZMQ_AUTOLOAD="0")
+
+
+def test_launchers_store_is_used_if_its_variable_is_set_after_importing_torch(machines, tmp_path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(LATE_VARIABLES)
+    command = [sys.executable, "-m", "frogzmq", "run", script]
+    env = os.environ | {"FROGZMQ_RUNTIME_DIR": str(machines(1)[0])}
+    assert "FrogStore" in subprocess.check_output(command, env=env, text=True, timeout=100)

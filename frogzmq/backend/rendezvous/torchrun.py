@@ -41,7 +41,6 @@ from torch.distributed.elastic.rendezvous import (
 
 from frogzmq import errors
 from frogzmq.backend import NAME
-from frogzmq.backend.register import register
 from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.client import jobs
 from frogzmq.client.client import Client
@@ -148,7 +147,6 @@ class FrogRendezvous(RendezvousHandler):
         port = master.master_port
         set_for_children("FROGZMQ_STORE", store_variable(formed.round, store.machines, address, port))
         set_for_children("FROGZMQ_NNODES", f"{request.min_size}:{request.max_size}")
-        register()  # Forked workers do not import torch again, so they would not notice these variables.
         log_routine(
             logger,
             "Job %r is starting on %s. This is machine %d of %d.",
