@@ -55,8 +55,8 @@ def main():
     tokenizer = AutoTokenizer.from_pretrained(args.model)
     tokenizer.pad_token = tokenizer.eos_token
     text = args.text.read_text(encoding="utf-8-sig")
-    paragraphs = [each for each in text.split("\n\n") if len(each.split()) > 1]
-    samples = [dict(tokenizer(each, truncation=True, max_length=64)) for each in paragraphs]
+    paragraphs = [part for part in text.split("\n\n") if len(part.split()) > 1]
+    samples = [dict(tokenizer(paragraph, truncation=True, max_length=64)) for paragraph in paragraphs]
     train_set, val_set = random_split(samples, [0.9, 0.1])
     collate = DataCollatorForLanguageModeling(tokenizer, mlm=False)
 

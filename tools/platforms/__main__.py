@@ -97,7 +97,7 @@ def check_prerequisites(environments: list[Environment]) -> None:
     if os.uname().machine != "x86_64":
         raise JobError("The jobs need a Linux computer with an x86-64 processor.")
     path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin"
-    for program in [*(name for each in environments for name in each.programs), "setpriv", "unshare", "ip"]:
+    for program in [*(name for env in environments for name in env.programs), "setpriv", "unshare", "ip"]:
         if shutil.which(program, path=path) is None:
             raise JobError(f"The program `{program}` is missing. {INSTALL_HINTS[program]}")
     try:

@@ -267,7 +267,7 @@ class Arm64(Environment):
         apt = ["apt-get", *(f"--option={option}" for option in options)]
         host_apt = [word.replace("=arm64", "=amd64") for word in apt]
         packages = [f"python{CROSS_PYTHON}", "libstdc++6", "libgomp1"]
-        names = [each.name for each in requirements.runtime(CROSS_PYTHON)]
+        names = [package.name for package in requirements.runtime(CROSS_PYTHON)]
         platforms = ["manylinux_2_28_aarch64", "manylinux_2_26_aarch64", "manylinux2014_aarch64"]
         return [
             ["mkdir", "-p", "apt/lists/partial", "apt/cache/archives/partial"],
@@ -310,9 +310,9 @@ class Windows(Environment):
     def recipe(self) -> Recipe:
         on_linux = requirements.runtime(CROSS_PYTHON)
         needed = requirements.runtime(CROSS_PYTHON, "Windows")
-        pins = requirements.pinned([*(each.name for each in needed if each in on_linux), "colorama"])
+        pins = requirements.pinned([*(package.name for package in needed if package in on_linux), "colorama"])
         # No other job can test the lower bounds of these.
-        pins += requirements.lowest(each for each in needed if each not in on_linux)
+        pins += requirements.lowest(package for package in needed if package not in on_linux)
         [torch] = requirements.pinned(["torch"])
         return [
             _conda("--platform", "win-64", f"python={CROSS_PYTHON}"),

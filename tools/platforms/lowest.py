@@ -62,7 +62,7 @@ class LowestVersions:
 
     def run(self) -> None:
         dependencies = [*requirements.runtime(requirements.OLDEST_PYTHON), *requirements.BUILD]
-        versions = self._run("-c", _VERSIONS, "torch", *(each.name for each in dependencies))
+        versions = self._run("-c", _VERSIONS, "torch", *(package.name for package in dependencies))
         self.findings.append(versions.strip())
         options = ["--no-index", "--no-deps", "--no-build-isolation", "--force-reinstall"]
         self._run("-m", "pip", "install", *options, requirements.ROOT)

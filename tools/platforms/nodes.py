@@ -28,7 +28,7 @@ _NAMESPACES = ("--net", "--mount", "--uts", "--pid")
 def guide_block(language: str, marker: str) -> str:
     """Return the code block of the schedulers guide that contains ``marker``."""
     text = (ROOT / "docs/guides/schedulers.md").read_text()
-    [block] = [each for each in re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL) if marker in each]
+    [block] = [code for code in re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL) if marker in code]
     return block
 
 
@@ -114,7 +114,7 @@ class Nodes:
         def members() -> list[dict]:
             return [report for report in self.reports() if report["size"] == size and report["step"] >= step]
 
-        self.wait_until(f"a team of {size}", lambda: len({each["host"] for each in members()}) == size)
+        self.wait_until(f"a team of {size}", lambda: len({member["host"] for member in members()}) == size)
         return members()
 
     def let_finish(self) -> None:

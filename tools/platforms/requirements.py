@@ -24,7 +24,9 @@ def lower_bound(requirement: Requirement) -> str:
 OLDEST_PYTHON = _PROJECT["requires-python"].removeprefix(">=")
 NEWEST_PYTHON = re.findall(r"Python :: (3\.\d+)", "\n".join(_PROJECT["classifiers"]))[-1]
 OLDEST_TORCH = lower_bound(Requirement(_PROJECT["optional-dependencies"]["torch"][0]))
-_TRAINER = {each.name: each for each in map(Requirement, _PROJECT["optional-dependencies"]["transformers"])}
+_TRAINER = {
+    package.name: package for package in map(Requirement, _PROJECT["optional-dependencies"]["transformers"])
+}
 OLDEST_TRANSFORMERS = lower_bound(_TRAINER["transformers"])
 OLDEST_ACCELERATE = lower_bound(_TRAINER["accelerate"])  # for the Trainer, not for TeamAccelerator
 BUILD = [Requirement(text) for text in _PYPROJECT["build-system"]["requires"]]
@@ -36,12 +38,12 @@ def runtime(python: str, system: str = "Linux") -> list[Requirement]:
     if system == "Windows":
         markers |= {"sys_platform": "win32", "os_name": "nt"}
     requirements = map(Requirement, _PROJECT["dependencies"])
-    return [each for each in requirements if each.marker is None or each.marker.evaluate(markers)]
+    return [package for package in requirements if package.marker is None or package.marker.evaluate(markers)]
 
 
 def lowest(requirements: Iterable[Requirement]) -> list[str]:
     """Pin each requirement to its lower bound."""
-    return [f"{each.name}=={lower_bound(each)}" for each in requirements]
+    return [f"{package.name}=={lower_bound(package)}" for package in requirements]
 
 
 def pinned(names: Iterable[str]) -> list[str]:

@@ -34,7 +34,7 @@ def report(kind: str, **values: object) -> None:
 
 
 def digest(*tensors: Tensor) -> str:
-    data = b"".join(each.detach().contiguous().view(torch.uint8).numpy().tobytes() for each in tensors)
+    data = b"".join(tensor.detach().contiguous().view(torch.uint8).numpy().tobytes() for tensor in tensors)
     return hashlib.sha256(data).hexdigest()[:16]
 
 
@@ -73,7 +73,7 @@ def all_reduces(group: dist.ProcessGroup) -> Iterator[tuple[str, Tensor]]:
 def transfers(count: int) -> Iterator[tuple[str, Tensor]]:
     """Run the other operations. Yield their names, and tensors that must be the same on both ranks."""
     rank = dist.get_rank()
-    inputs = [random_bits(f"rank {each}", 2 * count, torch.int32) for each in range(2)]
+    inputs = [random_bits(f"rank {sender}", 2 * count, torch.int32) for sender in range(2)]
     mine = inputs[rank]
 
     def checked(name: str, result: Tensor, expected: Tensor) -> tuple[str, Tensor]:
@@ -134,7 +134,7 @@ def collectives_and_ddp() -> None:
     for step in range(DDP_STEPS):
         optimizer.zero_grad()
         nn.functional.cross_entropy(ddp(x), y).backward()
-        digests[f"gradients of step {step}"] = digest(*(each.grad for each in model.parameters()))
+        digests[f"gradients of step {step}"] = digest(*(param.grad for param in model.parameters()))
         optimizer.step()
         digests[f"parameters after step {step}"] = digest(*model.parameters())
     assert dataset_loss(model, dataset) < first_loss, "DDP did not reduce the loss."

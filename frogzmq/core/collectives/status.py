@@ -196,10 +196,10 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
     receipt = None
     if result and len(known_roots) == len(roots):
         receipt = receipt_digest(record.seq, digest, known_roots, result)
-    said = None
+    own_digests = None
     if report := record.reports.get(group.my_host):
         rows = report.to_dict().items()
-        said = {key: list(map(list, row)) if isinstance(row, list) else row for key, row in rows}
+        own_digests = {key: list(map(list, row)) if isinstance(row, list) else row for key, row in rows}
     names = [who.name for who in group.identities]
     return {
         "group": group.name,
@@ -222,7 +222,7 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
         "machines": [
             {"name": name, "ranks": list(host.ranks)} for name, host in zip(names, group.hosts, strict=True)
         ],
-        "said": said,
+        "said": own_digests,
     }
 
 
