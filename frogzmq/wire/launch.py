@@ -154,8 +154,22 @@ class JobSpec(WireModel):
 
     def status(self, launcher: PeerId, launcher_name: str, state: JobState, **fields: Any) -> JobStatus:
         """Describe the job. The arguments are left out unless they are among the ``fields``."""
-        common = JobSpec.model_fields.keys() & JobStatus.model_fields.keys()
-        fields = {name: getattr(self, name) for name in common if name != "arguments"} | fields
+        public = (
+            "id",
+            "name",
+            "created_at",
+            "elastic",
+            "workers",
+            "output",
+            "keeper",
+            "sweep",
+            "gpus",
+            "script",
+            "retries",
+            "backup",
+            "attempt",
+        )
+        fields = {name: getattr(self, name) for name in public} | fields
         return JobStatus(launcher=launcher, launcher_name=launcher_name, state=state, **fields)
 
 
