@@ -16,7 +16,7 @@ from support.fleet import Fleet
 from support.pool import Pool
 from support.waiting import wait_until
 
-from frogzmq import errors, register
+from frogzmq import errors
 from frogzmq.backend.rendezvous.init_method import num_nodes_waiting
 from frogzmq.client.client import Client
 from frogzmq.config import store_variable
@@ -260,7 +260,6 @@ def under_a_launcher(me: int, size: int) -> None:
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as threads:
         for name, value in (env | {"FROGZMQ_STORE": store}).items():
             patch.setenv(name, value)
-        register()
         dist.init_process_group("frogzmq")
         assert num_nodes_waiting() == 0
         threads.submit(second.jobs.join, join)
@@ -289,7 +288,6 @@ def invalid_ranges(me: int, size: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FROGZMQ_NNODES", "1:8")
         patch.delenv("RANK", raising=False)
-        register()
         with pytest.raises(errors.ConfigError, match=r"--nnodes 1:8.*frogzmq\.Team.*a single number"):
             dist.init_process_group("frogzmq")
 
