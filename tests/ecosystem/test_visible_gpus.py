@@ -99,6 +99,7 @@ def train_sft(directory, is_member):
     """Only the count of GPUs is modeled, so the Trainer would choose DataParallel but runs on the CPU."""
     if is_member:
         torch.cuda.device_count = lambda: 2
+        torch.cuda.is_available = lambda: False  # a CUDA build may derive this from the count
         import_module("frogzmq.integrations.transformers")
     trainer = make_trainer(
         directory, sft=True, use_cpu=False, max_steps=4, dataloader_pin_memory=False, **SGD

@@ -138,6 +138,9 @@ class Stream:
         self._deliveries: deque[tuple[int, Tensor, Tensor]] = deque()
         State.streams.append(self)
 
+    def is_capturing(self) -> bool:
+        return False
+
     def enqueue(self, kernel: Callable[[], object]) -> None:
         with _lock:
             self._kernels.append(kernel)
