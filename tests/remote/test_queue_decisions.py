@@ -174,9 +174,8 @@ def test_output_that_the_worker_has_discarded_remains_a_gap(fake):
 
 def test_an_outdated_status_does_not_replace_the_recorded_end(fake):
     fake.record(FINISHED, results=Results.FETCHED)
-    for state, results in ((RUNNING, Results.NONE), (FINISHED, Results.NONE)):  # the second is being deleted
-        stored = fake.record(state, results=results)
-        assert (stored.state, stored.results) == (FINISHED, Results.FETCHED)
+    stored = fake.record(RUNNING, results=Results.NONE)
+    assert (stored.state, stored.results) == (FINISHED, Results.FETCHED)
 
 
 def test_nothing_is_released_if_the_history_cannot_be_written(fake, tmp_path):

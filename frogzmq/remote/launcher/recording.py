@@ -19,15 +19,7 @@ from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.stopping import Stopper
 from frogzmq.wire import limits
-from frogzmq.wire.launch import (
-    Done,
-    JobMetrics,
-    JobState,
-    JobStatus,
-    MetricsRequest,
-    RecordedRequest,
-    Results,
-)
+from frogzmq.wire.launch import Done, JobMetrics, JobState, JobStatus, MetricsRequest, RecordedRequest
 
 SLICE_S = 1.5  # of copying, after which the history is saved and other commands can use it
 LOCK_WAIT_S = 2.0  # A command that holds the lock for longer is doing the same work.
@@ -133,8 +125,6 @@ class Recorder:
         record = run.workers.setdefault(machine.key, WorkerRecord(name=machine.name, status=status))
         if is_complete and not status.state.is_final:  # another command has seen a later status
             return True
-        if is_complete and (record.status.results, status.results) == (Results.FETCHED, Results.NONE):
-            return True  # the worker is deleting the job
         record.status = status
         if not is_complete and machine not in self._failed and time.monotonic() < self._deadline:
             is_complete = self._copy(record, machine)

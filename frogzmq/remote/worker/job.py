@@ -161,6 +161,8 @@ class Job:
         duration_s = None
         if record.started_at is not None:
             duration_s = max((record.ended_at or time.time()) - record.started_at, 0.0)
+        # A job's files are deleted before its record, and a launcher may ask in between.
+        was_fetched = record.fetched is Results.FETCHED and not record.is_superseded
         return record.spec.status(
             peer_id_of(record.order.sender),
             record.launcher_name,
@@ -171,7 +173,7 @@ class Job:
             has_files=self.workspace.has_files,
             done_bytes=done,
             total_bytes=total,
-            results=self.results,
+            results=Results.FETCHED if was_fetched else self.results,
             other_files=record.other_files,
             devices=record.devices,
             arguments=visible_arguments(record.spec, record.order, viewer),

@@ -89,6 +89,15 @@ def test_a_confirmation_before_the_end_does_not_count(world, machine):
     assert machine.status(spec).results is Results.UNFETCHED
 
 
+def test_results_stay_fetched_while_their_job_is_being_deleted(world, machine):
+    spec = world.run_job(machine, WRITTEN)
+    world.confirm(machine, spec)
+    machine.worker.storage.jobs[spec.id].workspace.delete_files()  # the record is deleted afterward
+    assert machine.status(spec).results is Results.FETCHED
+    with pytest.raises(ConfigError, match="has no such files"):
+        world.fetch(machine, spec)
+
+
 def test_a_crash_while_deleting_leaves_all_results_or_none(world, machine):
     for count in itertools.count():
         spec = world.run_job(machine, WRITTEN)
