@@ -74,6 +74,6 @@ def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
         f"{memory[0]:.1f} to {memory[-1]:.1f} MB each, {links[0]} to {links[-1]} links"
     )
     assert {snapshot["swarm"]["living"] for snapshot in after} == {50}
-    assert memory[-1] < 60, "Python and pydantic alone use 42 MB"
+    assert memory[-1] < 55, "Python and pydantic alone use 42 MB"
     assert links[-1] <= 9
     assert cpu < 0.15, "expected about 0.1 on an otherwise idle machine"
