@@ -227,7 +227,7 @@ class Contact:
     pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
     clock: tuple[float, float] | None = None  # (its Unix time, this peer's clock at that moment)
     challenger: Challenger | None = None
-    timer_at: float = math.inf  # time of its current entry in the timer heap
+    timer_at: float = math.inf  # deadline of its current entry in the timer heap
     rtt: RttEstimate = field(default_factory=RttEstimate)
     received: RateMeter = field(default_factory=RateMeter)
     sent: RateMeter = field(default_factory=RateMeter)
@@ -351,7 +351,7 @@ class Seed:
     error: str = ""
     other_protocol: int | None = None  # the protocol version there, if that made the last attempt fail
     is_self: bool = False  # the address leads back to this peer, so it is not dialed again
-    timer_at: float = math.inf  # time of its current entry in the timer heap
+    timer_at: float = math.inf  # deadline of its current entry in the timer heap
 
     def row(self) -> dict[str, object]:
         """Return this address's row in the status snapshot."""

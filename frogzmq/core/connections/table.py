@@ -95,7 +95,7 @@ class PeerTable:
         self._search = PathSearch(self._dialer)
         # Items whose deadlines may have changed since the last ``_finish``.
         self._changed: list[Contact | Seed] = []
-        self._timers: list[tuple[float, int, Contact | Seed]] = []
+        self._timers: list[tuple[float, float, int, Contact | Seed]] = []  # (run at, deadline, serial, item)
         self._timer_count = self._nonce = self._last_epoch = 0
         self._network_traffic_at = -math.inf  # when anything last arrived from another machine
 
@@ -300,7 +300,7 @@ class PeerTable:
             else:
                 self._on_sign_of_life(contact, now)
                 self._changed.append(contact)
-            self._schedule_changed()
+            self._schedule_changed(now)
 
     def on_relay_traffic(self, peer: PeerId, now: float) -> None:
         """Record relayed traffic from or to ``peer``, which means that a job elsewhere needs the link."""
@@ -312,7 +312,7 @@ class PeerTable:
             contact.idle = False
             contact.relaying = True
             contact.last_seen = contact.link_active_at = contact.ping_at = now
-            self._schedule(contact)
+            self._schedule(contact, now)
 
     def on_send_progress(self, peer: PeerId, now: float, rate: float = 0.0) -> None:
         """Record that chunk data is reaching ``peer``, which may delay its Pongs.
@@ -965,19 +965,20 @@ class PeerTable:
             return item.next_deadline
         return math.inf if item.dormant and not item.attempts else item.next_deadline
 
-    def _schedule(self, item: Contact | Seed) -> None:
+    def _schedule(self, item: Contact | Seed, now: float) -> None:
         due = self._due(item)
         if due < item.timer_at:
             item.timer_at = due
             self._timer_count += 1
-            heappush(self._timers, (due, self._timer_count, item))
+            # A timer is never set in the past, because a late timer means that this process was suspended.
+            heappush(self._timers, (max(due, now), due, self._timer_count, item))
 
     def _finish(self, now: float) -> list[Effect]:
         """Run all timers that are due and return the accumulated effects."""
-        self._schedule_changed()
+        self._schedule_changed(now)
         while self._timers and self._timers[0][0] <= now:
-            when, _, item = heappop(self._timers)
-            if when != item.timer_at:
+            _, due, _, item = heappop(self._timers)
+            if due != item.timer_at:
                 continue  # superseded by an earlier timer
             item.timer_at = math.inf
             if isinstance(item, Contact) and self.contacts.get(item.peer) is not item:
@@ -989,12 +990,12 @@ class PeerTable:
                 self._on_seed_timer(item, now)
             else:
                 self._on_contact_timer(item, now)
-        self._schedule_changed()
+        self._schedule_changed(now)
         return self._take_effects()
 
-    def _schedule_changed(self) -> None:
+    def _schedule_changed(self, now: float) -> None:
         for item in self._changed:
-            self._schedule(item)
+            self._schedule(item, now)
         self._changed.clear()
 
     def _take_effects(self) -> list[Effect]:

@@ -846,6 +846,35 @@ def test_link_to_an_active_relay_is_kept_like_a_link_that_a_job_uses():
     assert of_type(alice.mark_failed(BOB_ID, "no response", 41.0), PeerDown)
 
 
+@pytest.fixture
+def idle_for_an_hour() -> PeerTable:
+    """Alice's table at 3,600 s. Her link to Bob has been idle, so its search for a better path is overdue."""
+    alice = table()
+    alice.connect_for_gossip(BOB, 0.0)
+    alice.handle(LinkUp(BOB_ENDPOINT), 0.0)
+    alice.handle(LinkReceived(BOB_ENDPOINT, Welcome(who=BOB)), 0.0)
+    advance(alice, 0.0, 3600.0)
+    return alice
+
+
+def test_relaying_on_an_old_link_does_not_postpone_redials(idle_for_an_hour):
+    alice = idle_for_an_hour
+    carol = identity(3, "carol")
+    alice.add_known_host(carol, carol.endpoints, 3600.0)
+    alice.handle(LinkDown(carol.endpoints[0], "connection refused", LinkFault.REFUSED), 3600.0)
+    alice.on_relay_traffic(BOB_ID, 3600.0)
+    assert Dial(carol.endpoints[0], "") in advance(alice, 3600.0, 3600.0 + alice.settings.redial_min_s)
+
+
+def test_relaying_on_an_old_link_does_not_postpone_the_failure_of_a_jobs_machine(idle_for_an_hour):
+    alice = idle_for_an_hour
+    carol = identity(3, "carol")
+    alice.connect_for_job(carol, 3600.0)
+    alice.on_relay_traffic(BOB_ID, 3600.0)
+    out = advance(alice, 3600.0, 3600.0 + alice.settings.reach_timeout_s)
+    assert carol.peer in [event.peer for event in of_type(out, PeerDown)]
+
+
 def test_send_progress_keeps_a_link_that_returns_no_pongs():
     """On a slow link, a Pong can be delayed for a long time by queued chunks."""
     alice = attached()
