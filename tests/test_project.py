@@ -72,10 +72,16 @@ def test_entry_points_exist() -> None:
 
 
 @pytest.mark.integration
-def test_importing_the_package_loads_nothing_heavy() -> None:
-    code = (
-        "import sys, frogzmq; print([m for m in ('torch', 'zmq', 'numpy', 'pydantic') if m in sys.modules])"
-    )
+@pytest.mark.cold_start
+@pytest.mark.parametrize(
+    ("module", "heavy"),
+    [
+        ("frogzmq", ["torch", "zmq", "numpy", "pydantic"]),
+        ("frogzmq.daemon.main", ["torch", "numpy", "sqlite3", "cryptography", "zeroconf"]),
+    ],
+)
+def test_importing_loads_nothing_heavy(module: str, heavy: list[str]) -> None:
+    code = f"import sys, {module}; print([name for name in {heavy} if name in sys.modules])"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )

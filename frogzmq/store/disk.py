@@ -23,7 +23,8 @@ from frogzmq.digests import Buffer
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
 from frogzmq.store import eviction, holds, settings, staging, tables
 from frogzmq.store.chunk_files import DIGEST, ChunkFiles
-from frogzmq.store.index import Database, Index, write_error
+from frogzmq.store.index import Database, Index
+from frogzmq.store.space import write_error
 from frogzmq.store.spans import (
     FileState,
     Location,

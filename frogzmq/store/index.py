@@ -16,10 +16,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeAlias, TypeVar
 
-from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, StoreFull
-from frogzmq.files import DISK_FULL_ERRNOS, MIN_FREE_BYTES, describe_os_error
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
+from frogzmq.files import MIN_FREE_BYTES
 from frogzmq.platform import files, forks
 from frogzmq.store import space
+from frogzmq.store.settings import INDEX_NAME
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +28,6 @@ T = TypeVar("T")
 Database: TypeAlias = sqlite3.Connection
 
 FORMAT = 2
-INDEX_NAME = "index.sqlite"
 BUSY_TIMEOUT_S = 60.0
 RESERVE_BYTES = 256 << 10  # enough to open the index
 
@@ -259,28 +259,12 @@ class Index:
                 f"Another process has locked the store in {self.directory} for {BUSY_TIMEOUT_S:.0f} s. "
                 "Resume or stop any suspended frogzmq command."
             )
-        return write_error(self.directory, error)
+        return space.write_error(self.directory, error)
 
 
 def _upgrade(db: Database) -> None:
     for statement in _TO_FORMAT_2:
         db.execute(statement)
-
-
-def write_error(directory: Path, error: Exception) -> FrogError:
-    """Return the error to raise if the store's own files cannot be used."""
-    text = describe_os_error(error, directory) if isinstance(error, OSError) else str(error)
-    disk = space.measure(directory, space.RESERVED_DISK_BYTES)  # SQLite calls a full quota an I/O error
-    is_full = getattr(error, "errno", None) in DISK_FULL_ERRNOS or "disk is full" in text
-    if is_full or disk.full:
-        return StoreFull(
-            f"Cannot write to the store in {directory}: {disk if disk.full else text}. Free up space, or set "
-            "the peer's `store_dir` setting to a directory on another disk."
-        )
-    return ConfigError(
-        f"Cannot use the store in {directory}: {text}. Set the peer's `store_dir` setting to a writable "
-        "directory on a local disk."
-    )
 
 
 def _transact(db: Database, begin: str, function: Callable[[Database], T]) -> T:

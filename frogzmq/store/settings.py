@@ -24,10 +24,10 @@ from frogzmq.files import DISK_FULL_ERRNOS, read_json, write_atomic
 from frogzmq.platform.files import make_private_dir, remove_tree
 from frogzmq.runtime.directories import is_listening, lasting_machine_name, other_state_dirs
 from frogzmq.store import space
-from frogzmq.store.index import INDEX_NAME, write_error
 
 FORMAT = 1
 RECORD_NAME = "store.json"
+INDEX_NAME = "index.sqlite"
 _OWNER = "owner"
 _MACHINES = "machines"
 
@@ -60,7 +60,8 @@ def _own_part(store_dir: Path, state: Path) -> Path:
             space.with_reserve(store_dir, lambda: _claim(store_dir, machine))
         except OSError as error:  # the store reports an unusable directory when it is opened
             if error.errno in DISK_FULL_ERRNOS and os.path.exists(store_dir / INDEX_NAME):
-                raise write_error(store_dir, error) from None  # an empty store would hide the existing one
+                # An empty store would hide the existing one.
+                raise space.write_error(store_dir, error) from None
     return store_dir if os.path.exists(store_dir / _OWNER / machine) else separate
 
 

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from frogzmq.errors import FrogError, StoreFull
-from frogzmq.files import DISK_FULL_ERRNOS, Disk, disk_of
+from frogzmq.errors import ConfigError, FrogError, StoreFull
+from frogzmq.files import DISK_FULL_ERRNOS, Disk, describe_os_error, disk_of
 from frogzmq.platform import files
 
 T = TypeVar("T")
@@ -54,6 +54,22 @@ def with_reserve(directory: Path, action: Callable[[], T]) -> T:
         return False  # there is no more to free
 
     return retry(directory, action, release)
+
+
+def write_error(directory: Path, error: Exception) -> FrogError:
+    """Return the error to raise if the store's own files cannot be used."""
+    text = describe_os_error(error, directory) if isinstance(error, OSError) else str(error)
+    disk = measure(directory, RESERVED_DISK_BYTES)  # SQLite calls a full quota an I/O error
+    is_full = getattr(error, "errno", None) in DISK_FULL_ERRNOS or "disk is full" in text
+    if is_full or disk.full:
+        return StoreFull(
+            f"Cannot write to the store in {directory}: {disk if disk.full else text}. Free up space, or set "
+            "the peer's `store_dir` setting to a directory on another disk."
+        )
+    return ConfigError(
+        f"Cannot use the store in {directory}: {text}. Set the peer's `store_dir` setting to a writable "
+        "directory on a local disk."
+    )
 
 
 def _lacked_space(error: BaseException, directory: Path) -> bool:

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from frogzmq.platform import files
-from frogzmq.store.index import INDEX_NAME
+from frogzmq.store.settings import INDEX_NAME
 
 _RECORDS = ("*.json", "keys/*.json", "worker/*.json", "worker/queue/**/*", "worker/jobs/*/*.json")
 _DIRECTORY = ".before-upgrade"
