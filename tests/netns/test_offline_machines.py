@@ -53,8 +53,7 @@ class MostlyOfflineCluster:
         net.nft("here", f"add rule inet dials out {syn} add @made {{ ip daddr . tcp sport }}")
         net.nft("there", "add table inet hole")
         net.nft("there", "add chain inet hole in { type filter hook input priority 0; }")
-        unplugged = ", ".join(address(number) for number in self.silent)
-        net.nft("there", f"add rule inet hole in iifname w1b ip daddr {{ {unplugged} }} drop")
+        self.unplug(self.silent)
 
         self.runtime_dirs = [fleet.directory / f"known{number}" for number in range(count)]
         for directory in [*self.runtime_dirs, fleet.directory / "here"]:
@@ -85,6 +84,11 @@ class MostlyOfflineCluster:
             runtime_dir=self.runtime_dirs[number],
         )
 
+    def unplug(self, numbers: range) -> None:
+        """Drop all packets from "here" to these known hosts."""
+        addresses = ", ".join(address(number) for number in numbers)
+        self.net.nft("there", f"add rule inet hole in iifname w1b ip daddr {{ {addresses} }} drop")
+
     def dials(self) -> Counter[str]:
         """Return the number of connection attempts per address so far, as counted by the packet filter."""
         listing = json.loads(self.net.run("here", ["nft", "-j", "list", "set", "inet", "dials", "made"]))
@@ -92,10 +96,11 @@ class MostlyOfflineCluster:
         return Counter(row["concat"][0] for row in rows)
 
     def bring_online(self) -> None:
-        """Bring all offline machines online."""
+        """Bring all offline machines online at the same moment, once their peers have started."""
+        self.unplug(self.refusing)
+        for peer in [self.start(number) for number in self.refusing]:
+            peer.wait_ready()
         self.net.nft("there", "delete table inet hole")
-        for number in self.refusing:
-            self.start(number)
 
 
 @pytest.fixture
