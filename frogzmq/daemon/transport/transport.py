@@ -74,7 +74,7 @@ class Transport:
         self._stats = stats
         self.links: dict[str, AnyLink] = {}
         self.attached: dict[str, AnyLink] = {}  # the link that is used for each peer
-        self.own_endpoints: frozenset[str] = frozenset()  # endpoints on which this peer itself listens
+        self.own_endpoints: frozenset[str] = frozenset()  # this machine's addresses, with this peer's port
         # Endpoint -> time at which it first rejected our key, or infinity once that has been logged.
         self._auth_failing_since: dict[str, float] = {}
         self._num_closed_links = 0
@@ -131,7 +131,7 @@ class Transport:
         """Continue dialing ``endpoint``, which resolved to ``address``."""
         if isinstance(address, LinkFailure):
             self.frames.sink(LinkDown(endpoint, *address))
-        elif address in self.own_endpoints:
+        elif self._listens_on(address):
             self.frames.sink(
                 LinkDown(endpoint, "that address belongs to this machine", LinkFault.OWN_ADDRESS)
             )
@@ -467,6 +467,11 @@ class Transport:
         return link is not None and self._send(link, head, payload)
 
     # ------------------------------------------------------------------ addresses
+    def _listens_on(self, endpoint: str) -> bool:
+        """Whether ``endpoint`` leads to this peer. With ``bind``, the machine's other addresses do not."""
+        bound = tcp_endpoint(self.settings.bind.strip("[]"), self.listener.port)
+        return endpoint == bound if bound in self.own_endpoints else endpoint in self.own_endpoints
+
     def peers_at(self, addresses: frozenset[str]) -> list[str]:
         """Return the attached peers whose remote address is in ``addresses`` or is unknown."""
         if not addresses:

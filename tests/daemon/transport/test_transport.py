@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import closing
 
 import numpy as np
 import pytest
 import zmq
+from support.encrypted import Node
 from support.fleet import Fleet, PeerProcess
 from support.local import Local
 from support.machines import NO_SILENCE_TIMEOUT
 
+from frogzmq.core.events import LinkFault
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import frames, limits
 from frogzmq.wire import local as ranks
@@ -251,3 +254,19 @@ def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
     assert one.stop() == 0
     assert not one.socket_path.exists()
     assert b.expect(Failed).code == "RankLost"
+
+
+@pytest.mark.parametrize(
+    ("bind", "host", "is_dialed"),
+    [("127.0.0.1", "127.0.0.1", False), ("127.0.0.1", "127.0.0.2", True), ("*", "127.0.0.2", False)],
+)
+def test_a_local_address_is_dialed_only_if_the_peer_does_not_listen_on_it(tmp_path, bind, host, is_dialed):
+    """Another peer may use the same port at another address of the machine."""
+    with closing(Node(tmp_path / "one", bind)) as node:
+        transport = node.transport
+        port = transport.listener.port
+        transport.own_endpoints = frozenset({f"tcp://127.0.0.1:{port}", f"tcp://127.0.0.2:{port}"})
+        endpoint = f"tcp://{host}:{port}"
+        transport.dial(endpoint, "")
+        assert (endpoint in transport.links) == is_dialed
+        assert [event.fault for event in node.events] == ([] if is_dialed else [LinkFault.OWN_ADDRESS])
