@@ -30,7 +30,7 @@ SIGNAL_DURING_ALL_REDUCE = """
 def signal_self(signum):
     print("ended", time.monotonic(), flush=True)
     os.kill(os.getpid(), signum)
-tensor = torch.zeros(int(sys.argv[2]) // 4)
+tensor = torch.randn(int(sys.argv[2]) // 4)  # Zeros would be compressed, and arrive before the signal.
 dist.barrier()
 if rank == 1:
     threading.Timer(5, signal_self, [getattr(signal, sys.argv[1])]).start()
