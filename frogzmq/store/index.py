@@ -21,6 +21,7 @@ from frogzmq.files import MIN_FREE_BYTES
 from frogzmq.platform import files, forks
 from frogzmq.store import space
 from frogzmq.store.settings import INDEX_NAME
+from frogzmq.store.space import write_error
 
 log = logging.getLogger(__name__)
 
@@ -259,7 +260,7 @@ class Index:
                 f"Another process has locked the store in {self.directory} for {BUSY_TIMEOUT_S:.0f} s. "
                 "Resume or stop any suspended frogzmq command."
             )
-        return space.write_error(self.directory, error)
+        return write_error(self.directory, error)
 
 
 def _upgrade(db: Database) -> None:
