@@ -96,7 +96,7 @@ def peer(
     if stop:
         if config is not None or ephemeral:
             raise ConfigError("--stop can only be combined with --runtime-dir.")
-        from frogzmq.cli.query import PeerQuery
+        from frogzmq.client.peer_query import PeerQuery
 
         report_unknown_variables()
         with PeerQuery(locate_runtime_dir(explicit=runtime)[0]) as running:

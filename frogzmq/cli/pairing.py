@@ -17,9 +17,9 @@ from rich.text import Text
 
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
-from frogzmq.cli.machines import NamedMachine, find_machine, machine_with_key, read_machines
-from frogzmq.cli.query import PeerQuery
 from frogzmq.client.lifecycle import connect
+from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.core.connections.authorization import Source

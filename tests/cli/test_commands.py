@@ -20,7 +20,7 @@ from support.peek_samples import full_snapshot
 from support.waiting import DEADLINE_S
 
 import frogzmq
-from frogzmq.cli import pairing, query
+from frogzmq.cli import pairing
 from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
 from frogzmq.platform import PORTABLE, local_socket, polling
@@ -299,7 +299,7 @@ def test_cli_runs_as_a_module() -> None:
 @pytest.mark.integration
 def test_peer_commands_import_neither_torch_nor_zmq() -> None:
     code = (
-        "import sys, frogzmq.cli.main, frogzmq.cli.monitor.peek, frogzmq.cli.query;"
+        "import sys, frogzmq.cli.main, frogzmq.cli.monitor.peek, frogzmq.client.peer_query;"
         "print([m for m in ('torch', 'zmq', 'numpy', 'asyncio') if m in sys.modules])"
     )
     result = subprocess.run(

@@ -15,7 +15,7 @@ from support.workers import Cluster
 from frogzmq.cli import pairing
 from frogzmq.cli.doctor import checks
 from frogzmq.cli.jobs import stop
-from frogzmq.cli.machines import NamedMachine
+from frogzmq.client.machines import NamedMachine
 from frogzmq.core.calls import CallRouter, ToProcess
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.connections.table import MISMATCH_RETENTION_S, PeerTable

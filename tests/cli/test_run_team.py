@@ -13,7 +13,7 @@ from support.fleet import ROOT, Fleet
 from support.waiting import wait_until
 
 import frogzmq
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import EXIT_INTERRUPTED
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]

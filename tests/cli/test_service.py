@@ -25,9 +25,9 @@ from typer.testing import CliRunner
 
 from frogzmq.cli import worker as worker_commands
 from frogzmq.cli.main import app
-from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.service.systemd import systemctl
 from frogzmq.client import Client
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.compat import module_command
 from frogzmq.config import locate_runtime_dir, runtime_dir
 from frogzmq.errors import PeerUnreachable

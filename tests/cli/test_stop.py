@@ -13,7 +13,7 @@ from support.fake_members import FakeMember, connected_peers
 from support.fleet import Fleet, PeerProcess
 from support.waiting import wait_until
 
-from frogzmq.cli.jobs import stop
+from frogzmq.remote.launcher import teams
 
 pytestmark = pytest.mark.integration
 
@@ -94,7 +94,7 @@ def test_member_whose_peer_exits_is_not_reported_as_having_left(peers, join) -> 
 
 
 def test_unknown_job_and_job_without_a_team(peers, join, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stop, "DISCOVERY_S", 0.0)
+    monkeypatch.setattr(teams, "DISCOVERY_S", 0.0)
     assert "No job is running" in frogzmq(peers[0].runtime_dir, "stop", "train.py", code=2)
     join(peers[1])
     join(peers[2], "ddp.py", member=False)

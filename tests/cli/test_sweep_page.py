@@ -16,7 +16,7 @@ from support.screens import Terminal, browser_page, web_dashboard
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.config import state_dir
 from frogzmq.keys.keys import load_or_create
 from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord

@@ -18,7 +18,7 @@ from support.accounts import Account, account
 from support.netns import Lan, netns_unavailable_reason
 from support.waiting import wait_until
 
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.workbench.lab import namespaces
 
 pytestmark = [pytest.mark.netns, pytest.mark.cold_start]

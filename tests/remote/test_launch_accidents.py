@@ -12,7 +12,7 @@ import pytest
 from support.waiting import DEADLINE_S, wait_until
 from support.workers import Cluster
 
-from frogzmq.cli.jobs.connect import open_cluster
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.wire.launch import Done, ReserveRequest
 

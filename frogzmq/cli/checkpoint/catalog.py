@@ -11,14 +11,14 @@ from pathlib import Path
 from rich.table import Table
 from rich.text import Text
 
-from frogzmq.cli.jobs.stop import DISCOVERY_S
-from frogzmq.cli.machines import report_other_protocols
-from frogzmq.cli.query import PeerQuery
 from frogzmq.client.jobs import derive_job_name
+from frogzmq.client.machines import report_other_protocols
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
+from frogzmq.remote.launcher.teams import DISCOVERY_S
 from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes, list_some

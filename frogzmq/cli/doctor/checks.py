@@ -19,12 +19,12 @@ from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
 from frogzmq.cli.doctor import system_checks
 from frogzmq.cli.doctor.system_checks import Finding
 from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
-from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS, peer_names
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.pairing import locate_peer_files
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.machines import NamedMachine, find_machine, list_machines
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name

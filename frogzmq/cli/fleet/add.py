@@ -18,17 +18,17 @@ from frogzmq.cli.fleet.installation import find_installed, run
 from frogzmq.cli.fleet.logins import Login, read_logins
 from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
 from frogzmq.cli.formatting import Row
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.rows import worker_row
 from frogzmq.cli.jobs.tables import describe_devices
 from frogzmq.cli.pairing import ensure_persistent_peer
-from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.worker import find_allowable, parse_hours
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.compat import module_command
 from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.text import format_bytes
 from frogzmq.wire.launch import WorkerStatus

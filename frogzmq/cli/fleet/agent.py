@@ -22,9 +22,9 @@ from frogzmq.cli.fleet.backup import Backup
 from frogzmq.cli.fleet.bootstrap import describe
 from frogzmq.cli.fleet.daemons import Daemons, Launch, Role
 from frogzmq.cli.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, locked
-from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.service import systemd
 from frogzmq.cli.service.commands import WORKER_VARIABLE
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.compat import StrEnum
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable

@@ -11,11 +11,11 @@ from frogzmq.cli.fleet.agent import Agent, Command
 from frogzmq.cli.fleet.bootstrap import Options
 from frogzmq.cli.fleet.logins import Login, read_logins
 from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
-from frogzmq.cli.jobs.connect import open_cluster
-from frogzmq.cli.machines import NamedMachine, find_machine, read_machines
+from frogzmq.client.machines import NamedMachine, find_machine, read_machines
 from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.platform.processes import shell_command
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Absence, Machine
 from frogzmq.text import list_some
 

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.fetching import fetch_previous_results
 from frogzmq.cli.options import DEFAULT_MAX_RESTARTS
@@ -16,6 +15,7 @@ from frogzmq.client.store import StoreClient
 from frogzmq.config import as_range
 from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.cluster import Cluster
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.contents import CommandLine, Contents, output_directory
 from frogzmq.remote.launcher.listing import launch_name
 from frogzmq.remote.launcher.machines import Machine

@@ -8,7 +8,6 @@ import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path, PurePath
 
-from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.drafts import LaunchOptions, catch_up, draft_spec, record_launch, with_content
 from frogzmq.cli.jobs.fetching import warn_about_unfetched
@@ -18,6 +17,7 @@ from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
+from frogzmq.remote.launcher.connect import find_machines, open_cluster
 from frogzmq.remote.launcher.contents import CommandLine, Contents, LocalContext, check_contents
 from frogzmq.remote.launcher.follower import Follower
 from frogzmq.remote.launcher.history import History

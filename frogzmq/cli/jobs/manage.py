@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.fetching import Fetch
 from frogzmq.cli.jobs.printing import LogPrinter
@@ -19,6 +18,7 @@ from frogzmq.commands import EXIT_CHECK_FAILED, EXIT_ERROR, EXIT_INTERRUPTED
 from frogzmq.errors import ConfigError
 from frogzmq.platform.signals import exit_status
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Cluster, Survey
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.follower import Follower
 from frogzmq.remote.launcher.job import Job, attempt_number
 from frogzmq.remote.launcher.listing import (

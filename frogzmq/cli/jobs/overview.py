@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 
 from frogzmq.cli.jobs.comparison import print_sweep, sweep_csv
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.ranking import rank_lines
 from frogzmq.cli.jobs.rows import job_row, jobs_of, worker_row
 from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.idle_workers import explain_idle_workers
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import (

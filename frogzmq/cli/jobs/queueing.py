@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from frogzmq.cli.jobs.connect import find_machines, open_cluster
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.drafts import LaunchOptions, catch_up, draft_spec, record_launch, with_content
 from frogzmq.cli.jobs.fetching import latest_jobs, warn_about_unfetched
@@ -20,6 +19,7 @@ from frogzmq.config import environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
 from frogzmq.remote.launcher import preflight
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
+from frogzmq.remote.launcher.connect import find_machines, open_cluster
 from frogzmq.remote.launcher.contents import CommandLine, Contents, LocalContext, check_contents
 from frogzmq.remote.launcher.history import RunRecord, launch_id
 from frogzmq.remote.launcher.job import Job

@@ -9,10 +9,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from frogzmq.cli.machines import NamedMachine, find_machine, list_machines, report_other_protocols
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import event_line
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.machines import NamedMachine, find_machine, list_machines, report_other_protocols
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import state_dir
 from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log

@@ -17,7 +17,7 @@ from rich.text import Text
 from frogzmq.cli.formatting import Columns, Row, table
 from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import console
 from frogzmq.core.collectives.receipts import Difference, first_difference
 

@@ -13,13 +13,13 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.ranking import Metrics, best_model, rank_lines
 from frogzmq.cli.monitor.fabric import Row
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import Cluster, Survey
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Sweep, list_jobs, list_sweeps

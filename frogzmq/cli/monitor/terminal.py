@@ -15,7 +15,7 @@ from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw, draw_details
 from frogzmq.cli.monitor.worker_jobs import WorkerJobs
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.errors import FrogError
 
 HELP = """\

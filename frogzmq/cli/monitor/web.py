@@ -26,7 +26,7 @@ from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
 from frogzmq.cli.monitor.relevance import for_page
 from frogzmq.cli.monitor.sweeps import SweepFeed
 from frogzmq.cli.monitor.worker_jobs import WorkerJobs
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.platform import tcp
 

@@ -8,7 +8,6 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.cli.jobs.ranking import latest_metrics
 from frogzmq.cli.monitor.fabric import Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S
@@ -16,6 +15,7 @@ from frogzmq.cli.monitor.sweeps import SURVEY_INTERVAL_S, has_permanent_peer, pa
 from frogzmq.errors import FrogError
 from frogzmq.integrations.names import INTERNAL_METRICS
 from frogzmq.remote.launcher.cluster import Survey
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine

@@ -12,9 +12,9 @@ from typing import Annotated
 import typer
 
 from frogzmq.cli import worker as worker_commands
-from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.service import systemd
 from frogzmq.cli.service.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app
 from frogzmq.compat import module_command
 from frogzmq.config import (

@@ -14,11 +14,11 @@ from support.fake_members import connected_peers
 from support.ports import free_port
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.cli.jobs.connect import open_cluster
 from frogzmq.client.client import Client
 from frogzmq.files import write_atomic
 from frogzmq.keys.invitations import make_invitation
 from frogzmq.keys.keys import load_or_create
+from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.worker.settings import Policy
 from frogzmq.wire.messages.pairing import AdmitMachines
 

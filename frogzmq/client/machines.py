@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from frogzmq.cli.query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.config import locate_runtime_dir, state_dir
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name, distinct_names, suffixed_names

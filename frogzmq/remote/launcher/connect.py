@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
-from frogzmq.cli.query import PeerQuery
 from frogzmq.client.calls import RemoteCalls
+from frogzmq.client.machines import NamedMachine, find_machine, list_machines
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.config import state_dir
 from frogzmq.core.connections.authorization import Source
 from frogzmq.errors import ConfigError
