@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 EXIT_ERROR = 2
 EXIT_CHECK_FAILED = 1
 EXIT_INTERRUPTED = 130
+DEFAULT_MAX_RESTARTS = 3  # for each process of an elastic job on workers
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"]}
 _UNLIMITED_WIDTH = 100_000  # console width for files and pipes, so that lines are never wrapped
 

@@ -215,9 +215,9 @@ def run(  # noqa: PLR0913  one parameter per option
     if on:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
-        from frogzmq.cli.jobs.drafts import LaunchOptions
         from frogzmq.cli.jobs.launch import launch
         from frogzmq.remote.launcher.contents import CommandLine
+        from frogzmq.remote.launcher.start.options import LaunchOptions
 
         line = CommandLine(script, arguments or (), module, share or (), _last_output(output), env or ())
         how = LaunchOptions(
@@ -303,10 +303,10 @@ def stop_job(
     The exit code is 0 if all members have left, 1 if a member failed or its machine was lost, and 2 if the
     job was not found or did not stop in time.
     """
-    from frogzmq.cli.jobs.stop import stop
+    from frogzmq.cli.jobs.manage import stop_named
 
     report_unknown_variables()
-    raise typer.Exit(stop(runtime, job, timeout, force=force, yes=yes))
+    raise typer.Exit(stop_named(runtime, job, timeout, force=force, yes=yes))
 
 
 app.command()(jobs)

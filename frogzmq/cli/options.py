@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from frogzmq.commands import DEFAULT_MAX_RESTARTS
 from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.wire import limits
@@ -59,7 +60,6 @@ Variables = Annotated[
         help="With --on: set this environment variable for the script. No others are sent. Can be repeated.",
     ),
 ]
-DEFAULT_MAX_RESTARTS = 3
 MaxRestarts = Annotated[
     int | None,
     typer.Option(

@@ -29,13 +29,11 @@ SEND_TIMEOUT_S = 30  # the peer counts as lost if it does not read its socket fo
 class PeerConnection:
     """One connection to the peer's local socket, shared by all threads of a process.
 
-    Any thread may send. Receiving uses the leader/followers pattern, in which only one thread at a time, the
-    *leader*, reads the socket:
+    Any thread may send. Only one thread at a time, the *leader*, reads the socket:
 
     * A waiting thread becomes the leader if there is none and reads the socket itself, so a small op needs no
       handoff between threads.
-    * Other waiting threads are *followers*. They wake up when their result has arrived or the leader steps
-      down.
+    * The other *waiters* wake up when their result has arrived or the leader steps down.
     * A background thread leads only while there is *demand*, which means that something (a future or a queued
       op) needs replies to be processed even if no thread is waiting.
 
@@ -67,7 +65,7 @@ class PeerConnection:
         self._json_lock = forks.lock()
         self._leader_lock = forks.lock()
         self._wakeup = threading.Condition(forks.lock())
-        self._followers = 0
+        self._waiters = 0
         self._demand = 0
         self._thread: threading.Thread | None = None
         self._next_tick_at = time.monotonic() + TICK_INTERVAL_S
@@ -108,7 +106,7 @@ class PeerConnection:
                 finally:
                     self._release_leadership()
             else:
-                self._follow(waitable, deadline)
+                self._wait_for_leader(waitable, deadline)
             if not waitable.done and time.monotonic() >= deadline:
                 break
         return waitable.done
@@ -180,7 +178,7 @@ class PeerConnection:
             return
         if message is not None:
             self._call_handler(self._dispatch, message)
-            if self._followers:
+            if self._waiters:
                 self._wake()
 
     def _call_handler(self, handler: Callable[[T], None], argument: T) -> None:
@@ -193,23 +191,23 @@ class PeerConnection:
 
     def _release_leadership(self) -> None:
         self._leader_lock.release()
-        if self._followers or self._demand:
+        if self._waiters or self._demand:
             self._wake()
 
     def _wake(self) -> None:
         with self._wakeup:
             self._wakeup.notify_all()
 
-    def _follow(self, waitable: Waitable, deadline: float) -> None:
-        """Sleep as a follower until the leader dispatches a message or steps down, for at most one tick."""
+    def _wait_for_leader(self, waitable: Waitable, deadline: float) -> None:
+        """Sleep as a waiter until the leader dispatches a message or steps down, for at most one tick."""
         with self._wakeup:
-            self._followers += 1
+            self._waiters += 1
             try:
-                # The leader may have stepped down before this thread was counted as a follower.
+                # The leader may have stepped down before this thread was counted as a waiter.
                 if not waitable.done and self._leader_lock.locked():
                     self._wakeup.wait(max(0.0, min(TICK_INTERVAL_S, deadline - time.monotonic())))
             finally:
-                self._followers -= 1
+                self._waiters -= 1
 
     # --------------------------------------------------------------- background
     def add_demand(self) -> None:
@@ -243,14 +241,14 @@ class PeerConnection:
                 continue
             try:
                 # Yield to a waiting thread after the current message, so that its reply needs no handoff.
-                while self._demand > 0 and not self._followers and not self._closed and self.lost is None:
+                while self._demand > 0 and not self._waiters and not self._closed and self.lost is None:
                     self._readable(self._poll_interval_s)
                     self._receive(local_socket.DONT_WAIT)
                     self._run_due()
             finally:
                 self._release_leadership()
-            if self._followers:
-                time.sleep(0)  # release the GIL, so that a follower can become the leader
+            if self._waiters:
+                time.sleep(0)  # release the GIL, so that a waiter can become the leader
 
     def _run_due(self) -> None:
         now = time.monotonic()

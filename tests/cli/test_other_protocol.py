@@ -14,7 +14,6 @@ from support.workers import Cluster
 
 from frogzmq.cli import pairing
 from frogzmq.cli.doctor import checks
-from frogzmq.cli.jobs import stop
 from frogzmq.client.machines import NamedMachine
 from frogzmq.core.calls import CallRouter, ToProcess
 from frogzmq.core.connections.contact import other_protocol_text
@@ -30,6 +29,7 @@ from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import explain_missing
 from frogzmq.remote.launcher.machines import Absence, Cause
 from frogzmq.remote.launcher.placement import Demand, place
+from frogzmq.remote.launcher.stopping import may_run_offline
 from frogzmq.wire.launch import JobState, WorkerStatus
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.calls import StartCall
@@ -161,7 +161,7 @@ def test_a_launch_treats_the_machine_like_an_offline_one_but_says_why():
     elastic = place(answers, Demand(is_elastic=True, is_named=True), "a")
     assert elastic.notes == ["b can join later: Upgrade it."]
     assert explain_missing("train", answers).endswith("\n  b: Upgrade it.")
-    assert stop._may_run_offline(Job({A: status(JobState.STOPPED)}, absent={B: answers[B]}))
+    assert may_run_offline(Job({A: status(JobState.STOPPED)}, absent={B: answers[B]}))
 
 
 @pytest.mark.integration

@@ -6,10 +6,10 @@ import pytest
 from support.launches import A, status
 
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.printing import LogPrinter
 from frogzmq.config import state_dir
 from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord, launch_id
 from frogzmq.remote.launcher.listing import list_jobs
+from frogzmq.remote.launcher.session.logs import LogReader
 from frogzmq.wire.launch import JobMetrics, JobState, SweepLine
 
 
@@ -56,8 +56,8 @@ def test_logs_says_once_that_a_log_was_deleted(history, capsys):
     _, deleted, _ = (add_run(history, number, size) for number, size in enumerate([0, 10, 100]))
     history.prune()
     with JobDisplay("logs") as display:
-        printer = LogPrinter(Mock(history=history), display)
+        reader = LogReader(Mock(history=history), display)
         for job in list_jobs({}, history.runs()) * 2:
-            assert printer.print(job, A) == ""
+            assert reader.show_all(job)
     [message] = capsys.readouterr().err.splitlines()
     assert f"The log of job {deleted.full_name} on a was deleted" in message

@@ -7,17 +7,15 @@ import sys
 from contextlib import closing
 
 import pytest
-from support.launches import A, B, status
+from support.launches import A, B, SupervisedJob, status
 from support.screens import Window
 
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.summary import summarize
 from frogzmq.cli.jobs.team_output import HOLD_S, MAX_HELD_LINES, OutputMerger
 from frogzmq.local_launcher import output
 from frogzmq.local_launcher.bar_records import BarExtractor, encode_bars, encode_snapshots
 from frogzmq.local_launcher.screen import RankScreen, Row
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.supervisor import Notice, Supervisor
+from frogzmq.remote.launcher.session.summary import summarize
 from frogzmq.wire.launch import JobState
 
 
@@ -216,15 +214,14 @@ def test_a_pipe_gets_every_line(capfd):
 # -------------------------------------------------------------------------------------------- the end
 def end_of(*events, is_stopped=False):
     """Return all messages about an elastic job that runs on two machines and then has these ``events``."""
-    supervisor = Supervisor([A, B], [A, B], is_elastic=True, launched_at=0.0)
+    job = SupervisedJob(elastic=True)
     for machine in (A, B):
-        supervisor.on_status(machine, status(JobState.RUNNING), is_complete=False)
+        job.report(machine, JobState.RUNNING)
     if is_stopped:
-        supervisor.request_stop(0.0, force=False)
-    for machine, each in events:
-        supervisor.on_status(machine, each, is_complete=True)
-    notices = [effect.text for effect in supervisor.tick(1.0) if isinstance(effect, Notice)]
-    return notices + summarize("j", Job(dict(events)), supervisor)
+        job.stop_deadline = 600
+    for machine, end in events:
+        job.report(machine, end.state, **end.model_dump(exclude={"state"}))
+    return job.notices + summarize("Job j", job.job, job.result.ending)
 
 
 TRAINED = {"exit_code": 0, "duration_s": 281.0, "step": 30, "metrics": {"loss": 1.59876, "eval_loss": 2.606}}

@@ -1,14 +1,14 @@
 """Which machines run a job, when it has ended, and which job a name means. All in virtual time."""
 
 import pytest
-from support.launches import A, B, C, status
+from support.launches import A, B, C, SupervisedJob, status
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher import supervisor as rules
 from frogzmq.remote.launcher.listing import find_job, list_jobs
 from frogzmq.remote.launcher.machines import Absence, Cause
+from frogzmq.remote.launcher.outcome import Ending
 from frogzmq.remote.launcher.placement import Demand, place
-from frogzmq.remote.launcher.supervisor import Notice, Outcome, Stop, Supervisor
+from frogzmq.remote.launcher.session import supervisor as rules
 from frogzmq.wire.launch import JobState, WorkerStatus
 
 _, PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
@@ -51,63 +51,37 @@ def test_the_number_of_machines():
 
 
 # ----------------------------------------------------------------------------------------- supervision
-class Job:
-    def __init__(self, *, elastic, attached_later=False):
-        launch = {} if attached_later else {"launched_at": 0.0}
-        self.supervisor = Supervisor([A, B, C], [A, B], is_elastic=elastic, **launch)
-        self.now = 0.0
-        self.notices = []
-
-    def report(self, machine, what, **fields):
-        """Return the machines that are stopped as a result."""
-        if isinstance(what, Absence):
-            self.supervisor.on_absence(machine, what, self.now)
-        else:
-            self.supervisor.on_status(machine, status(what, **fields), is_complete=what.is_final)
-        return self.wait(0)
-
-    def wait(self, seconds):
-        self.now += seconds
-        effects = self.supervisor.tick(self.now)
-        self.notices += [effect.text for effect in effects if isinstance(effect, Notice)]
-        return [machine for effect in effects if isinstance(effect, Stop) for machine in effect.machines]
-
-    @property
-    def result(self):
-        return (self.supervisor.outcome, self.supervisor.exit_code) if self.supervisor.is_done else None
-
-
 @pytest.mark.parametrize("failure", [FAILED, REFUSED, OFFLINE])
 def test_a_fixed_job_is_stopped_at_once_if_a_machine_cannot_start(failure):
-    job = Job(elastic=False)
+    job = SupervisedJob(elastic=False, on=[A])
     job.report(A, RUNNING)
-    assert A in job.report(B, failure)
+    assert A in (job.report(B, failure) if failure is FAILED else job.decline(B, failure))
     assert job.result is None
-    assert not job.supervisor.accepts_machines
+    assert job.supervisor.is_decided
     job.report(A, STOPPED, exit_code=130)
-    assert job.result == (Outcome.FAILED, 1)
+    assert job.result == (Ending.FAILED, 1)
 
 
 def test_a_fixed_job_reports_the_exit_code_of_the_cause():
-    job = Job(elastic=False)
+    job = SupervisedJob(elastic=False)
     job.report(A, RUNNING)
     assert job.report(B, FAILED, exit_code=7) == []
     assert job.wait(rules.FAILURE_GRACE_S) == [A]
     job.report(A, FAILED, exit_code=1)
-    assert job.result == (Outcome.FAILED, 7)
+    assert job.result == (Ending.FAILED, 7)
 
 
 def test_reattaching_does_not_stop_a_fixed_job_that_has_an_unreachable_machine():
-    job = Job(elastic=False, attached_later=True)
+    job = SupervisedJob(elastic=False, on=[A], attached_later=True)
     assert job.report(A, RUNNING) + job.report(B, OFFLINE) + job.wait(1e5) == []
     assert job.result is None
     job.report(A, FINISHED, exit_code=0)
     job.wait(0)
-    assert job.result == (Outcome.UNKNOWN, 2)
+    assert job.result == (Ending.UNKNOWN, 2)
 
 
 def test_an_elastic_job_ends_the_other_machines_after_it_has_finished():
-    job = Job(elastic=True)
+    job = SupervisedJob(elastic=True)
     job.report(B, RUNNING)
     job.report(C, PREPARING)
     assert job.report(A, FINISHED, exit_code=0) == []
@@ -115,29 +89,29 @@ def test_an_elastic_job_ends_the_other_machines_after_it_has_finished():
     job.report(C, STOPPED)
     assert job.wait(rules.FINISH_GRACE_S) == [B]
     job.report(B, FAILED, exit_code=3)
-    assert job.result == (Outcome.FINISHED, 0)
+    assert job.result == (Ending.FINISHED, 0)
     assert "c has joined the job." in job.notices
 
 
 def test_a_paused_job_is_awaited_unless_it_has_failed_wherever_it_ran():
-    job = Job(elastic=True)
+    job = SupervisedJob(elastic=True)
     job.report(A, RUNNING)
     job.report(B, PAUSED)
     assert job.report(A, PAUSED) + job.wait(1) + job.wait(1e5) == []
     assert sum("paused worker resumes: a, b" in text for text in job.notices) == 2
     assert job.report(A, FAILED, exit_code=3) == [B]
     job.report(B, STOPPED)
-    assert job.result == (Outcome.FAILED, 3)
+    assert job.result == (Ending.FAILED, 3)
 
-    job = Job(elastic=True)
+    job = SupervisedJob(elastic=True)
     job.report(B, RUNNING)
-    job.report(B, PAUSED)
+    job.report(B, PAUSED, duration_s=5.0)
     assert job.report(A, FAILED, exit_code=3) + job.wait(1e5) == []
     assert job.result is None
 
 
 def test_unreachable_machines_are_given_up_after_a_while():
-    job = Job(elastic=True)
+    job = SupervisedJob(elastic=True)
     for what in (RUNNING, OFFLINE, RUNNING, OFFLINE):
         job.wait(rules.ABSENCE_TIMEOUT_S - 1)
         job.report(A, what)
@@ -146,36 +120,35 @@ def test_unreachable_machines_are_given_up_after_a_while():
     assert job.notices.count("a is reachable again.") == 1
     assert job.notices.count("Waiting up to 600 s for a, b to be reachable again.") == 2
     assert job.wait(rules.ABSENCE_TIMEOUT_S) == []
-    assert job.result == (Outcome.UNKNOWN, 2)
+    assert job.result == (Ending.UNKNOWN, 2)
 
 
 def test_an_offline_machine_is_not_awaited_after_a_stop_from_another_terminal():
-    job = Job(elastic=True)
+    job = SupervisedJob(elastic=True)
     job.report(A, RUNNING)
     job.report(B, RUNNING)
     job.report(B, OFFLINE)
     job.report(A, STOPPED)
     assert job.result is None
     job.wait(rules.ABSENCE_GRACE_S)
-    assert job.result == (Outcome.UNKNOWN, 2)
+    assert job.result == (Ending.UNKNOWN, 2)
 
 
-def test_a_stop_includes_absent_machines_and_has_a_deadline():
-    job = Job(elastic=True)
+def test_a_stop_has_a_deadline():
+    job = SupervisedJob(elastic=True)
     job.report(A, RUNNING)
     job.report(B, RUNNING)
-    job.supervisor.request_stop(0.0, force=False, timeout_s=30)
-    assert job.wait(0) == [A, B, C]
+    job.stop_deadline = 30
     job.report(A, STOPPED)
     job.report(B, STOPPING)
     job.wait(30)
-    assert job.result == (Outcome.UNKNOWN, 2)
+    assert job.result == (Ending.UNKNOWN, 2)
     job.report(B, STOPPED)
-    assert job.result == (Outcome.STOPPED, 130)
+    assert job.result == (Ending.STOPPED, 130)
 
 
 def test_detaching_waits_until_every_worker_has_the_files():
-    job = Job(elastic=True)
+    job = SupervisedJob(elastic=True)
     job.report(A, RUNNING, has_files=True)
     assert not job.supervisor.is_independent
     job.report(B, PREPARING)
@@ -224,24 +197,21 @@ def test_a_worker_without_space_does_not_take_part(fields, message):
 
 @pytest.mark.parametrize("had_joined", [True, False])
 def test_a_launcher_that_returns_from_an_outage_waits_for_the_other_workers(had_joined):
-    supervisor = Supervisor([A, B], [A, B] if had_joined else [A], is_elastic=True, launched_at=0.0)
-    for machine in [A, B] if had_joined else [A]:
-        supervisor.on_status(machine, status(RUNNING), is_complete=False)
+    joined = [A, B] if had_joined else [A]
+    job = SupervisedJob(elastic=True, on=joined)
+    for machine in joined:
+        job.report(machine, RUNNING)
     for machine in (A, B):
-        supervisor.on_absence(machine, OFFLINE, 10.0)
-    supervisor.tick(10.0)
-    supervisor.on_status(A, status(FINISHED), is_complete=True)
-    for now in (100.0, 99.0 + rules.ABSENCE_GRACE_S):
-        supervisor.tick(now)
-        assert not supervisor.is_done
-    supervisor.tick(100.0 + rules.ABSENCE_GRACE_S)
-    assert supervisor.is_done
+        job.report(machine, OFFLINE)
+    job.wait(100)
+    job.report(A, FINISHED)
+    job.wait(rules.ABSENCE_GRACE_S - 1)
+    assert job.result is None
+    job.wait(1)
+    assert job.result == (Ending.FINISHED, 0)
 
 
-def test_a_machine_is_unreachable_until_it_reports_the_job_or_denies_having_it():
-    job = Job(elastic=True, attached_later=True)
+def test_an_attempt_is_left_to_its_keeper_because_a_stop_would_prevent_the_retry():
+    job = SupervisedJob(elastic=False, retries=1)
     job.report(A, RUNNING)
-    job.report(B, OFFLINE)
-    assert list(filter(job.supervisor.is_unreachable, [A, B, C])) == [B, C]
-    job.report(C, Absence(Cause.NO_JOB))
-    assert not job.supervisor.is_unreachable(C)
+    assert job.report(B, FAILED, exit_code=7) + job.wait(1e5) == []

@@ -9,16 +9,14 @@ import pytest
 from support.launches import A, B, C, status
 from support.waiting import HOUR_S
 
-from frogzmq.cli.jobs import fetching
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.printing import LogPrinter
 from frogzmq.client.store import FetchCanceled
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.remote.launcher import cluster as cluster_module
-from frogzmq.remote.launcher import recording
+from frogzmq.remote.launcher import fetching, recording
 from frogzmq.remote.launcher.cluster import Cluster
-from frogzmq.remote.launcher.follower import read_log
 from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.session.logs import LogReader
 from frogzmq.wire import launch
 from frogzmq.wire.launch import JobState, Results
 
@@ -114,7 +112,7 @@ def test_all_steps_of_a_command_share_one_wait(workers, cluster, recorder, tmp_p
     workers.power_off(B)
     with JobDisplay("logs") as display:
         for job in jobs:
-            assert LogPrinter(cluster, display).print(job, B)
+            assert not LogReader(cluster, display).show_all(job)
             assert not fetching.Fetch(cluster, job, display).results(tmp_path / "out")
             recorder.record_all([job])
             cluster.reserve([B], job.id)
@@ -125,7 +123,7 @@ def test_a_connected_worker_that_missed_a_request_gets_the_next_one(workers, clu
     workers.silent.add(B)
     cluster.ask(B)
     workers.silent.remove(B)
-    assert read_log(cluster, B, FINISHED.id, 0).data == LOG
+    assert cluster.request(B, launch.LogRequest(id=FINISHED.id, offset=0), launch.LogReply).data == LOG
 
 
 def test_an_attempt_finds_a_machine_to_which_the_peer_has_not_reconnected(workers, cluster):
@@ -133,7 +131,7 @@ def test_an_attempt_finds_a_machine_to_which_the_peer_has_not_reconnected(worker
     cluster.ask(B)
     workers.silent.remove(B)
     cluster.attempt(B, launch.StatusRequest(), launch.WorkerStatus)
-    assert read_log(cluster, B, FINISHED.id, 0).data == LOG
+    assert cluster.request(B, launch.LogRequest(id=FINISHED.id, offset=0), launch.LogReply).data == LOG
 
 
 def test_a_download_ends_when_its_source_goes_offline(workers, cluster, tmp_path, monkeypatch, capfd):

@@ -9,12 +9,13 @@ import pytest
 from support.launches import A
 from support.stores import write_tree
 
-from frogzmq.cli.jobs.drafts import LaunchOptions, draft_spec
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.contents import CommandLine, LocalContext, SweepOutputs, check_contents
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.provenance import record_outputs
 from frogzmq.remote.launcher.records import DeliveryRecord, Records, fingerprint
+from frogzmq.remote.launcher.start.options import LaunchOptions
+from frogzmq.remote.launcher.start.preparation import draft_spec
 from frogzmq.store.disk import Store
 from frogzmq.wire.launch import JobState
 
@@ -38,7 +39,7 @@ class Project:
         here = LocalContext(self.root, {}, self.store, self.records.result_directories())
         contents = check_contents(command, here, print, SweepOutputs(outputs, outputs))
         specs = [
-            draft_spec(command, contents, LaunchOptions("all"), True).model_copy(update={"output": output})
+            draft_spec(command, contents, LaunchOptions("all")).model_copy(update={"output": output})
             for output in outputs
         ]
         warnings = []

@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from concurrent.futures import Future
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -63,6 +64,11 @@ class Laptop:
         reply = worker.handle(self.launcher, request)
         self._night.on_handled(worker, request, reply)
         return reply
+
+    def submit(self, requests):
+        future = Future()
+        future.set_result(requests())
+        return future
 
     def answers(self):
         answers = {}

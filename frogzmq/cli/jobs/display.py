@@ -113,9 +113,15 @@ class JobDisplay:
         """Set the machines that can print now. A line that one of them prints waits for the others."""
         self._merger.expected = set(map(printable, machines))
 
-    def say(self, text: str) -> None:
-        """Print a message of the command."""
-        self.line(f"frogzmq {self._command}: {text}")
+    def say(self, text: str, *details: str) -> None:
+        """Print a message of the command, and a line for each detail."""
+        for line in (f"frogzmq {self._command}: {text}", *details):
+            self.line(line)
+
+    def result(self, text: str) -> None:
+        """Print a line of the command's own on stdout."""
+        self.flush()
+        print(printable(text), flush=True)
 
     def line(self, text: str) -> None:
         self._print_merged(math.inf)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.comparison import print_sweep, sweep_csv
 from frogzmq.cli.jobs.ranking import rank_lines
-from frogzmq.cli.jobs.rows import job_row, jobs_of, worker_row
+from frogzmq.cli.jobs.rows import job_row, worker_row
 from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
@@ -19,6 +19,7 @@ from frogzmq.remote.launcher.listing import (
     Sweep,
     explain_missing,
     find_job,
+    jobs_of,
     list_jobs,
     list_launches,
     mismatches,

@@ -7,15 +7,11 @@ from typing import Any
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import best_model, latest_metrics
 from frogzmq.remote.launcher.job import Job, attempt_number
-from frogzmq.remote.launcher.listing import Sweep, silent_machines
+from frogzmq.remote.launcher.listing import silent_machines
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.slots import unusable_devices
 from frogzmq.wire.launch import JobState, WorkerStatus
 from frogzmq.wire.metrics import LOSS
-
-
-def jobs_of(launch: Job | Sweep) -> list[Job]:
-    return list(launch.lines.values()) if isinstance(launch, Sweep) else [launch]
 
 
 def job_row(job: Job) -> Row:

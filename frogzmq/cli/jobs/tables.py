@@ -12,10 +12,10 @@ from typing import TypeAlias
 
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines
-from frogzmq.cli.jobs.rows import job_row, jobs_of
+from frogzmq.cli.jobs.rows import job_row
 from frogzmq.platform.processes import shell_command
 from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import Sweep
+from frogzmq.remote.launcher.listing import Sweep, jobs_of
 from frogzmq.remote.launcher.machines import Cause
 from frogzmq.remote.names import quote_job
 from frogzmq.text import format_bytes, format_duration

@@ -67,7 +67,7 @@ class Steps:
         self.loss: float | None = None
         self.own_steps = 0
         self.own_batches = 0
-        self.followers: set[Any] = set()
+        self.synced_schedulers: set[Any] = set()
         parts.optimizer.register_step_pre_hook(self._before_optimizer_step)
 
     @property
@@ -75,8 +75,8 @@ class Steps:
         """The number of steps that the team has completed. A step counts from its last backward pass."""
         return self._step + 1 if self.has_result else self.team.step
 
-    def advance_followers(self) -> None:
-        for scheduler in self.followers:
+    def advance_schedulers(self) -> None:
+        for scheduler in self.synced_schedulers:
             advance_scheduler(scheduler, self.completed)
 
     def batches(self, micro_batches: MicroBatches) -> Iterator[Batch]:
@@ -86,7 +86,7 @@ class Steps:
         optimizer either, so this member must skip the whole step.
         """
         self.has_result = False
-        self.advance_followers()
+        self.advance_schedulers()
         count = len(micro_batches)
         iterator = iter(micro_batches)
         batches = []

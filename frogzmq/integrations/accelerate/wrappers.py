@@ -47,9 +47,9 @@ class TeamScheduler(AcceleratedScheduler):
             if run.steps.uses_diloco or not run.is_outdated:
                 super().step(*args, **kwargs)
         elif run.steps.uses_diloco and not (args or kwargs):
-            run.steps.followers.add(self.scheduler)
+            run.steps.synced_schedulers.add(self.scheduler)
             if batch.ends_step:
-                run.steps.advance_followers()
+                run.steps.advance_schedulers()
         elif batch.ends_step:
             super().step(*args, **kwargs)
         elif not (self.step_with_optimizer or batch.is_placeholder):

@@ -7,13 +7,15 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import contextmanager, suppress
-from typing import TypeAlias
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
 
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.keys.keys import KeyPair
 from frogzmq.remote.channel import ReplyT, WorkerChannel, read_status
+from frogzmq.remote.concurrency import in_background
 from frogzmq.remote.launcher.history import History
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.records import Records
@@ -25,6 +27,7 @@ HISTORY_WAIT_S = 2.0  # for the first worker, if the history can answer without 
 PEER_STARTUP_S = 3.0  # A younger peer may still be connecting to machines that are online.
 OFFLINE_CHECK_INTERVAL_S = 5.0  # while a command waits for something other than a reply
 
+T = TypeVar("T")
 Answers: TypeAlias = dict[Machine, WorkerStatus | Absence]
 MachineLister: TypeAlias = Callable[[], tuple[list[Machine], float]]
 """Returns the known machines, including this one, and the seconds since the peer was started."""
@@ -37,7 +40,7 @@ class Cluster:
     machine is back. ``ask`` and ``attempt`` always try to reach it, for callers that await its return.
 
     Attributes:
-        machines: The known machines at the time of construction.
+        machines: The known machines at the time of construction, or of the latest poll of a ``Watch``.
         connected_by: The time by which the peer should have connected to all machines that are online.
     """
 
@@ -76,6 +79,17 @@ class Cluster:
                 return read_status(self._channel, machine.key, REQUEST_TIMEOUT_S, only)
         except FrogError as error:
             return Absence.of(error)
+
+    def submit(self, requests: Callable[[], T]) -> Future[T]:
+        """Call a function that sends requests, in the background."""
+        return in_background(requests)
+
+    def wait(self, futures: Collection[Future[Any]], timeout_s: float) -> None:
+        """Sleep for ``timeout_s``, or until one of the ``futures`` is done."""
+        if futures:
+            wait(futures, timeout_s, FIRST_COMPLETED)
+        else:
+            time.sleep(timeout_s)
 
     @contextmanager
     def watch_offline(self, machines: Collection[Machine]) -> Iterator[threading.Event]:
@@ -151,21 +165,11 @@ class Cluster:
 
 
 class Survey:
-    """Asks machines for their status in the background. A machine without an answer counts as offline.
+    """Asks machines for their status in the background. A machine without an answer counts as offline."""
 
-    Args:
-        only: The id of the one job or sweep that the statuses list.
-    """
-
-    def __init__(self, cluster: Cluster, machines: Iterable[Machine], only: str | None = None) -> None:
+    def __init__(self, cluster: Cluster, machines: Iterable[Machine]) -> None:
         self._cluster = cluster
-        self._only = only
-        self._futures = {machine: Future[WorkerStatus | Absence]() for machine in machines}
-        for machine in self._futures:
-            threading.Thread(target=self._ask, args=[machine], name="frogzmq-survey", daemon=True).start()
-
-    def _ask(self, machine: Machine) -> None:
-        self._futures[machine].set_result(self._cluster.ask(machine, self._only))
+        self._futures = {machine: cluster.submit(partial(cluster.ask, machine)) for machine in machines}
 
     def of_connected(self, timeout_s: float = REQUEST_TIMEOUT_S, *, wait_for_links: bool = True) -> Answers:
         """Wait for the connected machines, and with ``wait_for_links`` briefly for the others to connect."""

@@ -14,6 +14,11 @@ def attempt_number(status: JobStatus) -> int:
     return status.attempt.number if status.attempt else 0
 
 
+def has_started(status: JobStatus) -> bool:
+    """Return whether a machine has run the job's processes, or has failed in the attempt."""
+    return status.duration_s is not None or status.exit_code is not None or status.state is JobState.FAILED
+
+
 @dataclass(frozen=True)
 class Job:
     """A job as the machines report it now, and as this machine remembers it.
@@ -28,6 +33,7 @@ class Job:
         absent: The machines that have not answered.
         entries: From each of its keepers. ``entry`` is the most recent one.
         parts: For a job with retries, its entry and all its attempts, each as a job.
+        declined: The machines that this command has reserved for it, but that have not accepted it.
     """
 
     statuses: dict[Machine, JobStatus]
@@ -37,6 +43,7 @@ class Job:
     absent: Mapping[Machine, Absence] = field(default_factory=dict)
     entries: Mapping[Machine, JobStatus] = field(default_factory=dict)
     parts: Sequence[Job] = ()
+    declined: Mapping[Machine, Absence] = field(default_factory=dict)
 
     @property
     def info(self) -> JobStatus:
@@ -68,6 +75,21 @@ class Job:
         return self.info.full_name
 
     @property
+    def last_seen(self) -> dict[Machine, JobStatus]:
+        """The latest status of each machine, whether or not it is current."""
+        return self.remembered | self.statuses
+
+    @property
+    def unended(self) -> list[Machine]:
+        """The machines that have or must have the job, and have not reported its end."""
+        statuses = self.last_seen
+        machines = [machine for machine, status in statuses.items() if not status.state.is_final]
+        if statuses and not self.info.elastic:
+            unseen = self.workers - {machine.peer for machine in (*statuses, *self.declined)}
+            machines += [machine for machine in self.absent if machine.peer in unseen]
+        return machines
+
+    @property
     def known(self) -> dict[Machine, JobStatus]:
         """The statuses that are current, including remembered ones that cannot have changed."""
         ended = {machine: status for machine, status in self.remembered.items() if status.state.is_final}
@@ -83,7 +105,7 @@ class Job:
     @property
     def workers(self) -> set[str]:
         """The machines that may have the job. A queued job has none until it is assigned."""
-        statuses = self.remembered | self.statuses
+        statuses = self.last_seen
         found = {peer for machine, status in statuses.items() for peer in (machine.peer, *status.workers)}
         return found.union(self.info.workers)
 
@@ -141,6 +163,8 @@ class Job:
         order = [JobState.RUNNING, JobState.PREPARING, JobState.STOPPING, JobState.QUEUED]
         if self.info.elastic:
             order += [JobState.FINISHED, JobState.PAUSED, JobState.STOPPED, JobState.FAILED]
+            if {status.state for status in self.known.values() if has_started(status)} == {JobState.FAILED}:
+                states.discard(JobState.STOPPED)  # on machines that were still waiting to start it
         else:
             order += [JobState.PAUSED, JobState.FAILED, JobState.STOPPED, JobState.FINISHED]
         return next(state for state in order if state in states)
@@ -189,7 +213,7 @@ class Job:
     @property
     def furthest(self) -> JobStatus:
         """The status with the most progress."""
-        statuses = (self.remembered | self.statuses).values()
+        statuses = self.last_seen.values()
         return max(statuses, key=lambda status: (status.step or 0, status.duration_s or 0), default=self.info)
 
     def is_named(self, names: Collection[str]) -> bool:

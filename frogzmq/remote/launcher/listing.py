@@ -142,6 +142,10 @@ def list_sweeps(jobs: Iterable[Job]) -> list[Sweep]:
     return list(sweeps.values())
 
 
+def jobs_of(launch: Job | Sweep) -> list[Job]:
+    return list(launch.lines.values()) if isinstance(launch, Sweep) else [launch]
+
+
 def list_launches(jobs: list[Job]) -> list[Job | Sweep]:
     """Return the sweeps and the other jobs, newest first."""
     launches: list[Job | Sweep] = [*list_sweeps(jobs), *(job for job in jobs if not job.info.sweep)]

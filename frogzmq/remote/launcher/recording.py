@@ -13,13 +13,21 @@ from frogzmq.files import describe_os_error
 from frogzmq.platform import files
 from frogzmq.remote.launcher.attempts import is_concluded, superseded_attempts
 from frogzmq.remote.launcher.cluster import Cluster
-from frogzmq.remote.launcher.follower import read_log
 from frogzmq.remote.launcher.history import History, Launch, RunRecord, WorkerRecord, launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.stopping import Stopper
 from frogzmq.wire import limits
-from frogzmq.wire.launch import Done, JobMetrics, JobState, JobStatus, MetricsRequest, RecordedRequest
+from frogzmq.wire.launch import (
+    Done,
+    JobMetrics,
+    JobState,
+    JobStatus,
+    LogReply,
+    LogRequest,
+    MetricsRequest,
+    RecordedRequest,
+)
 
 SLICE_S = 1.5  # of copying, after which the history is saved and other commands can use it
 LOCK_WAIT_S = 2.0  # A command that holds the lock for longer is doing the same work.
@@ -138,7 +146,10 @@ class Recorder:
         files.make_private_dir(directory)
         log = self.history.log(status, machine)
         try:
-            while (reply := read_log(cluster, machine, status.id, log.size)).data:
+            while True:
+                reply = cluster.request(machine, LogRequest(id=status.id, offset=log.size), LogReply)
+                if not reply.data:
+                    break
                 log.copy(reply.offset, reply.data)
                 record.log_bytes = log.stored_bytes
                 if log.size >= reply.size:

@@ -9,12 +9,12 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.client.downloads import use_content
 from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.errors import FrogError, PeerUnreachable
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
+from frogzmq.remote.launcher.display import Display
 from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_jobs
@@ -34,7 +34,7 @@ STALL_TIMEOUT_S = 600.0  # for a worker that makes no progress in reading the fi
 class Fetch:
     """Fetches the files of ``job``, from the machines on which it has ended. See also ``Delivery``."""
 
-    def __init__(self, cluster: Cluster, job: Job, display: JobDisplay, *, is_requested: bool = True) -> None:
+    def __init__(self, cluster: Cluster, job: Job, display: Display, *, is_requested: bool = True) -> None:
         self._is_requested = is_requested
         self._cluster = cluster
         self._job = job
@@ -196,7 +196,7 @@ class Fetch:
             progress(0, 0)
 
 
-def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, display: JobDisplay) -> None:
+def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, display: Display) -> None:
     """Fetch the ``awaited`` results of the output directory ``name`` before a launch, or warn."""
     workers = [machine for machine in cluster.machines if machine.peer in awaited.workers]
     answers = Survey(cluster, workers).of_connected()
@@ -229,7 +229,7 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
 
 
 def warn_about_unfetched(
-    cluster: Cluster, answers: Answers, contents: Contents, awaited_id: str, display: JobDisplay
+    cluster: Cluster, answers: Answers, contents: Contents, awaited_id: str, display: Display
 ) -> None:
     """Name this machine's other unfetched results that seem to belong into the output directory."""
     if not contents.output:

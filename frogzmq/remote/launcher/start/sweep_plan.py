@@ -6,14 +6,13 @@ import os
 import secrets
 from pathlib import Path
 
-from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.cli.jobs.drafts import LaunchOptions
-from frogzmq.cli.jobs.fetching import Fetch, latest_jobs
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher import preflight, sweeps
 from frogzmq.remote.launcher.cluster import Answers, Cluster
 from frogzmq.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
+from frogzmq.remote.launcher.display import Display
+from frogzmq.remote.launcher.fetching import Fetch, latest_jobs
 from frogzmq.remote.launcher.history import History, Launch
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import (
@@ -24,7 +23,7 @@ from frogzmq.remote.launcher.listing import (
     require_same_protocol,
 )
 from frogzmq.remote.launcher.recording import Recorder
-from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.start.options import LaunchOptions
 from frogzmq.remote.launcher.stopping import Stopper, needs_stop
 from frogzmq.remote.launcher.sweep_file import read_sweep
 from frogzmq.remote.names import quote_job
@@ -82,13 +81,13 @@ class SweepPlan:
         arguments = dict.fromkeys(word for line in self.lines.values() for word in line.arguments)
         return self._command._replace(arguments=[word for word in arguments if word not in own], output=None)
 
-    def prepare(self, cluster: Cluster, answers: Answers, records: Records, display: JobDisplay) -> bool:
+    def prepare(self, cluster: Cluster, answers: Answers, display: Display) -> bool:
         """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
         preflight.check_options(self._command.arguments, display.say)
         jobs = list_jobs(answers, cluster.history.runs())
         if self._rerun is not None and not self._select_reruns(self._rerun, jobs, cluster.history, display):
             return False
-        earlier = latest_jobs(records, jobs, self._root, self.outputs.shipped)
+        earlier = latest_jobs(cluster.records, jobs, self._root, self.outputs.shipped)
         conflicts = {}
         for number, line in self.lines.items():
             if (job := earlier.get(line.output)) and self._has_conflict(number, job, cluster, display):
@@ -98,7 +97,7 @@ class SweepPlan:
         self._warn(display)
         return True
 
-    def _has_conflict(self, number: int, job: Job, cluster: Cluster, display: JobDisplay) -> bool:
+    def _has_conflict(self, number: int, job: Job, cluster: Cluster, display: Display) -> bool:
         """Fetch the results of the previous ``job`` in a line's directory. Return whether they conflict."""
         line = self.lines[number]
         is_rerun = job.info.sweep is not None and job.info.sweep.id == self.id
@@ -113,7 +112,7 @@ class SweepPlan:
         is_active = job.is_active and job.id not in self._replaced
         return is_active or (not is_same and (is_awaited or any((self._root / line.output).glob("*"))))
 
-    def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: JobDisplay) -> bool:
+    def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: Display) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
         launch = next((past for past in history.launches() if (past.root, past.sweep_file) == origin), None)
         sweep = next((sweep for sweep in list_sweeps(jobs) if launch and sweep.id == launch.id), None)
@@ -147,7 +146,7 @@ class SweepPlan:
         Stopper(cluster, reason="its line was queued again").send(jobs)
         cluster.history.withdraw(jobs)
 
-    def _warn(self, display: JobDisplay) -> None:
+    def _warn(self, display: Display) -> None:
         for warning in self._warnings:
             display.say(warning)
         number, line = next(iter(self.lines.items()))
@@ -175,7 +174,7 @@ class SweepPlan:
         launch.lines |= {number: self._text[number] for number in self.lines}
 
 
-def _fetch_first(cluster: Cluster, job: Job, display: JobDisplay, *, is_wanted: bool) -> None:
+def _fetch_first(cluster: Cluster, job: Job, display: Display, *, is_wanted: bool) -> None:
     if is_wanted and job.statuses:
         display.say(f"Fetching the results of job {job.full_name} into {job.info.output} first.")
         Fetch(cluster, job, display, is_requested=False).results(None)

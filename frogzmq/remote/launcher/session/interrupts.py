@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 
-from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.remote.launcher.display import Display
 
 REPEAT_S = 0.3  # A wrapper such as `uv run` forwards Ctrl-C, so that it arrives twice.
 MAX_PRESSES = 3
@@ -20,7 +20,7 @@ REASON = "Ctrl-C was pressed"
 class Interrupts:
     """The first Ctrl-C stops the ``subject``, the second kills it, and the third ends the command."""
 
-    def __init__(self, display: JobDisplay, subject: str = "job") -> None:
+    def __init__(self, display: Display, subject: str = "job") -> None:
         self._display = display
         self._subject = subject
         self._pending: deque[float] = deque()  # the times of Ctrl-Cs that have not been handled yet

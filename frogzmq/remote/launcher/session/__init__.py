@@ -1,0 +1,1 @@
+"""Follows, stops and concludes the jobs of a launch, however they were started."""

@@ -1,0 +1,1 @@
+"""Prepares a launch, and starts or queues its jobs."""
