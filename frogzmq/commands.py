@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
@@ -48,6 +48,11 @@ def exit_on_error() -> Iterator[None]:
         # The reader exited, as in `frogzmq peek | head`. Prevent a failing flush at interpreter exit.
         sys.stdout = None
         sys.exit(0)
+
+
+def print_progress(text: str) -> None:
+    with suppress(OSError):  # the terminal may be closed
+        sys.stderr.write(printable_lines(f"{text}\n"))
 
 
 def report_unknown_variables() -> None:

@@ -20,7 +20,7 @@ from typer.main import get_command
 import frogzmq
 from frogzmq.cli.main import app
 from frogzmq.cli.model import app as model
-from frogzmq.cli.service.commands import app as service
+from frogzmq.cli.service import app as service
 from frogzmq.cli.worker import app as worker
 from frogzmq.config import VARIABLES
 from frogzmq.digests import digest_chunk

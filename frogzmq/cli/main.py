@@ -15,7 +15,7 @@ import typer
 
 from frogzmq import platform
 from frogzmq.cli import hook_options, options
-from frogzmq.cli.fleet.commands import add, upgrade
+from frogzmq.cli.fleet import add, upgrade
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
@@ -691,7 +691,7 @@ def service(ctx: typer.Context) -> None:
             "`frogzmq service` needs Linux with systemd. On this system, have Task Scheduler (Windows) or "
             "launchd (macOS) run `frogzmq peer` at login."
         )
-    from frogzmq.cli.service.commands import app as command
+    from frogzmq.cli.service import app as command
 
     command(args=ctx.args, prog_name="frogzmq service")
 

@@ -13,8 +13,6 @@ from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.wire import limits
 
-UPGRADE_TIMEOUT_S = 86400  # how long an upgrade waits for running jobs
-
 RuntimeDir = Annotated[
     Path | None,
     typer.Option(

@@ -17,9 +17,8 @@ from rich.text import Text
 
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
-from frogzmq.client.lifecycle import connect
 from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery, ensure_persistent_peer
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.core.connections.authorization import Source
@@ -240,23 +239,6 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
 
 
 # ---------------------------------------------------------------- invite and join
-def ensure_persistent_peer(runtime: Path | None) -> Path:
-    """Start a peer that keeps running between jobs, unless one is running. Return its runtime directory.
-
-    Raises:
-        ConfigError: The running peer is ephemeral: a job started it, and it exits with that job.
-    """
-    directory = runtime_dir(explicit=runtime)
-    connect(directory, persistent=True).close()
-    with PeerQuery(directory) as peer:
-        if peer.welcome.ephemeral:
-            raise ConfigError(
-                f"The running peer (pid {peer.welcome.pid}) was started by a job and will exit with it. Wait "
-                "for the job to finish, or start a persistent peer with `frogzmq peer`."
-            )
-    return directory
-
-
 def _expiry(valid_for: str) -> float:
     """Return the Unix time after a duration such as ``2h``."""
     match = _DURATION.fullmatch(valid_for)
@@ -290,8 +272,7 @@ def invite_many(valid_for: str, output: Path | None) -> None:
 def invite(runtime: Path | None, valid_for: str) -> None:
     """Record a single-use invite that expires after ``valid_for`` (such as ``2h``), and print its token."""
     expires_at = _expiry(valid_for)
-    with PeerQuery(ensure_persistent_peer(runtime)) as peer:
-        me = peer.welcome.who
+    me = ensure_persistent_peer(runtime_dir(explicit=runtime))
     if not me.key:
         raise ConfigError(
             "Cannot create an invite token, because encryption is off on this machine's peer and pairing "
@@ -327,9 +308,8 @@ def join(runtime: Path | None, text: str) -> None:
             "`frogzmq invite`. To enroll them instead, see `frogzmq invite --help`."
         )
     token = keys.read_token(text)
-    directory = ensure_persistent_peer(runtime)
-    with PeerQuery(directory) as peer:
-        me = peer.welcome.who
+    directory = runtime_dir(explicit=runtime)
+    me = ensure_persistent_peer(directory)
     if token.key == me.key:
         raise ConfigError("This token was created on this machine. Run `frogzmq join` on the other machine.")
     inviter = locate_peer_files(runtime)[1].read().find(token.key)

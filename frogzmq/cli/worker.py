@@ -11,14 +11,19 @@ import typer
 
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
+from frogzmq.client.machines import (
+    NamedMachine,
+    find_allowable,
+    find_machine,
+    read_machines,
+)
 from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
 from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch
 from frogzmq.files import disk_of
-from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
+from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.remote.channel import WorkerChannel, read_status
-from frogzmq.remote.hours import Hours
+from frogzmq.remote.hours import ANY_TIME, parse_hours
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.lock import (
     OTHER_PROTOCOL_TEXT,
@@ -46,7 +51,6 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_S = 10.0
 CLEAN_TIMEOUT_S = 1800.0
-ANY_TIME = "always"
 _HOURS_HELP = f"local times at which jobs may run, such as 19:00-07:00, or '{ANY_TIME}'"
 
 app = typer.Typer(
@@ -301,6 +305,7 @@ def serve_under_service_manager(directory: Path) -> None:
         WorkerProcess(calls, dict(environment()), _other_machines, starts_peer=False).run()
 
 
+# The upgrades of other releases import this function, so its module and name must not change.
 def query_status(directory: Path) -> WorkerStatus | None:
     """Ask this machine's worker for its status. Returns None if it is not running."""
     if is_listening(directory):
@@ -312,28 +317,6 @@ def query_status(directory: Path) -> WorkerStatus | None:
 
 def _directory(ctx: typer.Context, runtime: Path | None) -> Path:
     return locate_runtime_dir(explicit=runtime or ctx.obj)[0]
-
-
-def parse_hours(text: str) -> str:
-    return "" if text.strip().lower() == ANY_TIME else str(Hours.parse(text))
-
-
-def find_allowable(directory: Path, name: str) -> NamedMachine:
-    machines = read_machines(directory)[0]
-    try:
-        machine = machine_with_key(machines, read_key(name)) if len(name) == 64 else None
-    except ConfigError:
-        machine = None
-    machine = machine or find_machine(machines, name, "Pair it first: see `frogzmq invite`.")
-    if machine.is_local:
-        return machine
-    if machine.host is not None and not machine.host.trusted:
-        raise ConfigError(f"{machine} was denied or forgotten. Run `{machine.host.allow_command}` first.")
-    if not machine.key:
-        raise ConfigError(
-            f"The key of {machine} is not known. Pass the key that `frogzmq keygen` prints on that machine."
-        )
-    return machine
 
 
 def _other_machines(directory: Path) -> dict[PeerId, Machine]:

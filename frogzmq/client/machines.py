@@ -17,7 +17,7 @@ from frogzmq.config import locate_runtime_dir, state_dir
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name, distinct_names, suffixed_names
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.keys.keys import format_key, peer_id_of
+from frogzmq.keys.keys import format_key, peer_id_of, read_key
 from frogzmq.keys.known_hosts import KnownHost, KnownHosts
 from frogzmq.text import list_some
 from frogzmq.types import PeerId
@@ -153,6 +153,25 @@ def machine_with_key(machines: Sequence[NamedMachine], key: str) -> NamedMachine
     peer = peer_id_of(key)
     machine = next((candidate for candidate in machines if candidate.peer == peer), NamedMachine(peer, peer))
     machine.key = key
+    return machine
+
+
+def find_allowable(directory: Path, name: str) -> NamedMachine:
+    """Return the machine with this name or key, provided that a worker can be told to allow it."""
+    machines = read_machines(directory)[0]
+    try:
+        machine = machine_with_key(machines, read_key(name)) if len(name) == 64 else None
+    except ConfigError:
+        machine = None
+    machine = machine or find_machine(machines, name, "Pair it first: see `frogzmq invite`.")
+    if machine.is_local:
+        return machine
+    if machine.host is not None and not machine.host.trusted:
+        raise ConfigError(f"{machine} was denied or forgotten. Run `{machine.host.allow_command}` first.")
+    if not machine.key:
+        raise ConfigError(
+            f"The key of {machine} is not known. Pass the key that `frogzmq keygen` prints on that machine."
+        )
     return machine
 
 

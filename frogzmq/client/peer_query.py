@@ -5,12 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from frogzmq.client.lifecycle import connect
 from frogzmq.config import environment
+from frogzmq.errors import ConfigError
 from frogzmq.platform import polling
 from frogzmq.runtime import upgrade
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.connections import PathCheckReply, PathCheckRequest
 from frogzmq.wire.messages.monitoring import Peek, PeekReply
 
@@ -58,3 +61,19 @@ class PeerQuery(ControlConnection):
     def _require_same_protocol(self) -> None:
         if self.protocol != PROTOCOL:
             raise upgrade.mismatch(self, self._env)
+
+
+def ensure_persistent_peer(directory: Path) -> Identity:
+    """Start a peer that keeps running between jobs, unless one is running. Return its identity.
+
+    Raises:
+        ConfigError: The running peer is ephemeral: a job started it, and it exits with that job.
+    """
+    connect(directory, persistent=True).close()
+    with PeerQuery(directory) as peer:
+        if peer.welcome.ephemeral:
+            raise ConfigError(
+                f"The running peer (pid {peer.welcome.pid}) was started by a job and will exit with it. Wait "
+                "for the job to finish, or start a persistent peer with `frogzmq peer`."
+            )
+        return peer.welcome.who

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 
 from frogzmq.errors import ConfigError
 
+ANY_TIME = "always"
 MINUTES_PER_DAY = 24 * 60
 _TIME = re.compile(r"([0-9]{1,2})(?::([0-9]{2}))?")
 _EXAMPLE = "Use the 24-hour clock, as in 19:00-07:00 or 12:00-13:00,19:00-07:00."
@@ -50,6 +51,11 @@ class Hours:
 
     def __str__(self) -> str:
         return ",".join("-".join(f"{m // 60:02}:{m % 60:02}" for m in bounds) for bounds in self.ranges)
+
+
+def parse_hours(text: str) -> str:
+    """Return ``--hours`` as a worker stores it, which is empty for the whole day."""
+    return "" if text.strip().lower() == ANY_TIME else str(Hours.parse(text))
 
 
 def _parse_range(text: str) -> tuple[int, int]:

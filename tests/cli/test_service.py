@@ -25,12 +25,12 @@ from typer.testing import CliRunner
 
 from frogzmq.cli import worker as worker_commands
 from frogzmq.cli.main import app
-from frogzmq.cli.service.systemd import systemctl
 from frogzmq.client import Client
 from frogzmq.client.peer_query import PeerQuery
 from frogzmq.compat import module_command
 from frogzmq.config import locate_runtime_dir, runtime_dir
 from frogzmq.errors import PeerUnreachable
+from frogzmq.fleet.systemd import systemctl
 from frogzmq.keys.keys import format_key, load_or_create
 from frogzmq.remote.worker.main import EXIT_TIMEOUT_S
 from frogzmq.wire.launch import JobState

@@ -39,7 +39,7 @@ RECORD = ROOT / "tests" / "wire" / "record.txt"
 # Their models are settings and files that stay on one machine, or belong to the testbed.
 NOT_MESSAGES = (
     "config",
-    "cli.fleet.*",
+    "fleet.*",
     "keys.known_hosts",
     "remote.*.records",
     "remote.launcher.history",

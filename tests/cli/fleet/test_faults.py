@@ -99,7 +99,7 @@ class Upgrade:
             )
         else:
             name, function, call = STEPS[step]
-            self.append(f"cli/fleet/{name}", HOLD.format(function=function, call=call))
+            self.append(f"fleet/{name}", HOLD.format(function=function, call=call))
         command = start_frogzmq(self.laptop, "upgrade", "--on", "all")
         wait_until(lambda: (self.machine.home / "held").exists() or command.poll(), step, COMMAND_TIMEOUT_S)
         assert command.poll() is None, command.stdout.read()
@@ -156,7 +156,7 @@ def test_a_cut_connection(upgrade, step):
 
 @pytest.mark.soak
 def test_a_closed_laptop_ends_the_drain(upgrade):
-    upgrade.append("cli/fleet/ssh.py", "SILENCE_TIMEOUT_S = 15\n")
+    upgrade.append("fleet/ssh.py", "SILENCE_TIMEOUT_S = 15\n")
     command = upgrade.start_until("drain")
     ssh = find_process(upgrade.laptop, "^ssh ")
     ssh.suspend()

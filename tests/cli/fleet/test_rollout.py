@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from frogzmq.cli.fleet import rollout
 from frogzmq.errors import PeerUnreachable
+from frogzmq.fleet import rollout
 
 BUSY, IDLE, LOST = ["job train.py"], [], PeerUnreachable("The connection was lost.")
 
@@ -30,25 +30,25 @@ def roll_out(monkeypatch):
             return answer
 
         agent = SimpleNamespace(call=call, close=lambda: None)
-        return rollout.Participant(name, "retry", agent, has_worker=True, must_switch=True)
+        return rollout.Participant(name, "retry", print, agent, has_worker=True, must_switch=True)
 
     def run(now=False, **scripts):
         machines = list(itertools.starmap(participant, scripts.items()))
         rollout.roll_out(machines, 100, now=now)
-        return switched_at, rollout.report(machines)
+        return switched_at, any(machine.error for machine in machines)
 
     return run
 
 
 def test_an_idle_keeper_waits_for_a_job_that_starts_just_after_the_drain(roll_out):
     at = 21 + rollout.SETTLE_S
-    assert roll_out(keeper=[], ws=[IDLE] * 2 + [BUSY] * 20) == ({"keeper": at, "ws": at}, 0)
+    assert roll_out(keeper=[], ws=[IDLE] * 2 + [BUSY] * 20) == ({"keeper": at, "ws": at}, False)
 
 
 @pytest.mark.parametrize("script", [[BUSY, LOST], [BUSY] * 200])
 def test_no_machine_switches_while_a_job_may_be_running(roll_out, script):
-    assert roll_out(keeper=[], ws=script) == ({}, 1)
+    assert roll_out(keeper=[], ws=script) == ({}, True)
 
 
 def test_now_does_not_wait(roll_out):
-    assert roll_out(now=True, ws=[BUSY] * 200) == ({"ws": 0}, 0)
+    assert roll_out(now=True, ws=[BUSY] * 200) == ({"ws": 0}, False)

@@ -5,32 +5,29 @@ from __future__ import annotations
 import re
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from frogzmq.addresses import as_endpoint
-from frogzmq.cli.fleet import bundle, ssh
-from frogzmq.cli.fleet.agent import Command, trust
-from frogzmq.cli.fleet.bootstrap import Options
-from frogzmq.cli.fleet.installation import find_installed, run
-from frogzmq.cli.fleet.logins import Login, read_logins
-from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
-from frogzmq.cli.formatting import Row
-from frogzmq.cli.jobs.rows import worker_row
-from frogzmq.cli.jobs.tables import describe_devices
-from frogzmq.cli.pairing import ensure_persistent_peer
-from frogzmq.cli.worker import find_allowable, parse_hours
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.client.machines import find_allowable
+from frogzmq.client.peer_query import PeerQuery, ensure_persistent_peer
 from frogzmq.compat import module_command
 from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.keys.keys import load_or_create
+from frogzmq.fleet import bundle, ssh
+from frogzmq.fleet.agent import Command, trust
+from frogzmq.fleet.bootstrap import Options
+from frogzmq.fleet.installation import find_installed, run
+from frogzmq.fleet.logins import Login, read_logins
+from frogzmq.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, roll_out
+from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.remote.hours import parse_hours
 from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.text import format_bytes
 from frogzmq.wire.launch import WorkerStatus
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
@@ -57,10 +54,11 @@ def add(
     allowed: list[str],
     hours: str | None,
     timeout_s: float,
+    report: Callable[[str], None],
     *,
     now: bool,
-) -> int:
-    """Run the command, and return its exit code."""
+) -> list[Participant]:
+    """Add the machines at the SSH destinations ``targets``, and return what has happened to each."""
     for target in targets:
         ssh.check_target(target)
     if not python.isprintable():
@@ -82,9 +80,9 @@ def add(
 
     exit_cleanly_on_signals()
     retry = "correct this, and run `frogzmq add` again"
-    machines = [Participant(target, retry) for target in dict.fromkeys(targets)]
+    machines = [Participant(target, retry, report) for target in dict.fromkeys(targets)]
     with ExitStack() as stack:
-        local = _local_if_outdated(directory, stack)
+        local = _local_if_outdated(directory, stack, report)
         for machine in machines:
             stack.enter_context(closing(machine))
             machine.log_in(machine.name, python or "python3")
@@ -95,7 +93,7 @@ def add(
         for_all(machines, partial(_trust_machine, state_dir(directory)))
         for_all(machines, partial(_introduce_self, runtime, guests, hours))
     for_all(machines, partial(_test, runtime))
-    return report([*local, *machines])
+    return [*local, *machines]
 
 
 def _libraries() -> dict[str, str]:
@@ -108,11 +106,11 @@ def _libraries() -> dict[str, str]:
     return requirements
 
 
-def _local_if_outdated(directory: Path, stack: ExitStack) -> list[Participant]:
+def _local_if_outdated(directory: Path, stack: ExitStack, report: Callable[[str], None]) -> list[Participant]:
     """Return this machine if its peer has another protocol, so that it could not reach the others."""
     with suppress(PeerUnreachable), PeerQuery(directory) as peer:
         if peer.protocol != PROTOCOL:
-            return [stack.enter_context(closing(Participant.local(directory)))]
+            return [stack.enter_context(closing(Participant.local(directory, report)))]
     return []
 
 
@@ -129,9 +127,8 @@ def _remember(state: Path, machine: Participant) -> None:
 def _introduce_self(
     runtime: Path | None, guests: list[dict[str, Any]], hours: str | None, machine: Participant
 ) -> None:
-    directory = ensure_persistent_peer(runtime)
-    with PeerQuery(directory) as peer:
-        me = peer.welcome.who
+    directory = runtime_dir(explicit=runtime)
+    me = ensure_persistent_peer(directory)
     if not me.key:
         raise ConfigError(
             "Pairing requires keys. Remove `encryption` from the settings of this machine's peer."
@@ -152,39 +149,41 @@ def _trust_machine(state: Path, machine: Participant) -> None:
 
 
 def _test(runtime: Path | None, machine: Participant) -> None:
-    """Describe the worker's devices, and run a test job unless one has passed there."""
+    """Ask for the worker's status, and run a test job unless one has passed there."""
     directory = runtime_dir(explicit=runtime)
-    row = _ask_worker(directory, machine)
-    memory = format_bytes(row["memory_bytes"])
-    machine.result += f"\nWorker {row['name']}: {describe_devices(row)}, {memory} of RAM."
+    worker = machine.worker = _ask_worker(directory, machine)
     login = read_logins(state_dir(directory))[machine.key]
     if login.is_tested:
-        machine.result = f"{machine.result} {row['detail']}".strip()
+        machine.test_result = _refusal(worker)
         return
-    if _is_free(row):
+    if _is_free(worker):
         try:
-            machine.result += " " + _run_test_job(directory, row["peer"])
+            machine.test_result = _run_test_job(directory, peer_id_of(machine.key))
             login.model_copy(update={"is_tested": True}).save(state_dir(directory))
             return
         except ConfigError:
-            row = _ask_worker(directory, machine)  # it may have taken a queued job first
-            if _is_free(row):
+            worker = _ask_worker(directory, machine)  # it may have taken a queued job first
+            if _is_free(worker):
                 raise
-    machine.result += f" No test job was run. {row['detail'] or 'It is running another job.'}"
+    machine.test_result = f"No test job was run. {_refusal(worker) or 'It is running another job.'}"
 
 
-def _is_free(row: Row) -> bool:
-    return row["state"] == "available" and not row["jobs"]
+def _refusal(worker: WorkerStatus) -> str:
+    return worker.unavailable or worker.draining or worker.no_space
 
 
-def _ask_worker(directory: Path, machine: Participant) -> Row:
+def _is_free(worker: WorkerStatus) -> bool:
+    return not _refusal(worker) and all(job.state.is_final for job in worker.jobs)
+
+
+def _ask_worker(directory: Path, machine: Participant) -> WorkerStatus:
     deadline = time.monotonic() + CONNECT_TIMEOUT_S
     with open_cluster(directory) as cluster:
         while True:
             answer = cluster.ask(Machine(machine.key, machine.name))
             is_late = time.monotonic() >= deadline
             if isinstance(answer, WorkerStatus) and (answer.devices is not None or is_late):
-                return worker_row(Machine(machine.key, answer.name), answer)
+                return answer
             if is_late:
                 raise PeerUnreachable(
                     f"Its worker is installed, but cannot be used. {answer} One of the two machines must "

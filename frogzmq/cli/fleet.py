@@ -1,12 +1,18 @@
-"""Argument parsing for ``frogzmq add`` and ``frogzmq upgrade``."""
+"""The options and output of ``frogzmq add`` and ``frogzmq upgrade``."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from frogzmq.cli.options import UPGRADE_TIMEOUT_S, RuntimeDir
+from frogzmq.cli.options import RuntimeDir
+from frogzmq.commands import EXIT_CHECK_FAILED, print_progress
+from frogzmq.fleet import UPGRADE_TIMEOUT_S
+from frogzmq.text import format_bytes
+
+if TYPE_CHECKING:
+    from frogzmq.fleet.rollout import Participant
 
 Now = Annotated[
     bool,
@@ -52,9 +58,11 @@ def add(
 
     The exit code is 1 unless all machines are ready.
     """
-    from frogzmq.cli.fleet.add import add as add_machines
+    from frogzmq.fleet.add import add as add_machines
 
-    raise typer.Exit(add_machines(runtime, targets, python, allow or [], hours, timeout, now=now))
+    _print_results(
+        add_machines(runtime, targets, python, allow or [], hours, timeout, print_progress, now=now)
+    )
 
 
 def upgrade(
@@ -75,7 +83,20 @@ def upgrade(
 
     The exit code is 1 unless all machines match.
     """
-    from frogzmq.cli.fleet.upgrade import upgrade as upgrade_machines
+    from frogzmq.fleet.upgrade import upgrade as upgrade_machines
 
     names = [name.strip() for text in on or [] for name in text.split(",")]
-    raise typer.Exit(upgrade_machines(runtime, names, timeout, now=now))
+    _print_results(upgrade_machines(runtime, names, timeout, print_progress, now=now))
+
+
+def _print_results(machines: list[Participant]) -> None:
+    from frogzmq.cli.jobs.tables import describe_devices
+    from frogzmq.fleet.rollout import summarize
+
+    for machine in machines:
+        if worker := machine.worker:
+            hardware = f"{describe_devices(worker.model_dump())}, {format_bytes(worker.memory_bytes)} of RAM"
+            machine.result += f"\nWorker {worker.name}: {hardware}. {machine.test_result}".rstrip()
+    print(summarize(machines))
+    if any(machine.error for machine in machines):
+        raise typer.Exit(EXIT_CHECK_FAILED)

@@ -2,33 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import frogzmq
-from frogzmq.cli.fleet import bundle
-from frogzmq.cli.fleet.agent import Agent, Command
-from frogzmq.cli.fleet.bootstrap import Options
-from frogzmq.cli.fleet.logins import Login, read_logins
-from frogzmq.cli.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, report, roll_out
 from frogzmq.client.machines import NamedMachine, find_machine, read_machines
 from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.fleet import bundle
+from frogzmq.fleet.agent import Agent, Command
+from frogzmq.fleet.bootstrap import Options
+from frogzmq.fleet.logins import Login, read_logins
+from frogzmq.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, roll_out
 from frogzmq.platform.processes import shell_command
 from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Absence, Machine
 from frogzmq.text import list_some
 
 
-def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bool) -> int:
-    """Run the command for this machine and those in ``names``, and return its exit code."""
+def upgrade(
+    runtime: Path | None, names: list[str], timeout_s: float, report: Callable[[str], None], *, now: bool
+) -> list[Participant]:
+    """Upgrade this machine and those in ``names``, and return what has happened to each."""
     directory = runtime_dir(explicit=runtime)
     logins = read_logins(state_dir(directory))
     keys = {login.target: login.key for login in logins.values()}
-    others = [
-        Participant(other.name, shell_command(["frogzmq", "upgrade", "--on", other.name]), key=other.key)
-        for other in _select(directory, [keys.get(name, name) for name in names])
-    ]
+    others = []
+    for other in _select(directory, [keys.get(name, name) for name in names]):
+        retry = shell_command(["frogzmq", "upgrade", "--on", other.name])
+        others.append(Participant(other.name, retry, report, key=other.key))
     packed = bundle.pack() if others else b""
     remote = [machine for machine in others if machine.key in logins]
     manual = [machine for machine in others if machine.key not in logins]
@@ -36,7 +39,7 @@ def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bo
         machine.notify("Skipped, because it was not added with `frogzmq add`.")
     exit_cleanly_on_signals()
     with ExitStack() as stack:
-        local = stack.enter_context(closing(Participant.local(runtime)))
+        local = stack.enter_context(closing(Participant.local(runtime, report)))
         for machine in remote:
             stack.enter_context(closing(machine))
             machine.log_in(logins[machine.key].target, logins[machine.key].python)
@@ -44,7 +47,7 @@ def upgrade(runtime: Path | None, names: list[str], timeout_s: float, *, now: bo
         _cancel_if_a_check_failed([local, *remote])
         roll_out([local, *remote], timeout_s, now=now)
     for_all(manual, lambda machine: _explain_manual_upgrade(machine, runtime, packed))
-    return report([local, *others])
+    return [local, *others]
 
 
 def _select(directory: Path, names: list[str]) -> list[NamedMachine]:

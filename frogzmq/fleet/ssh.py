@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
-from frogzmq.cli.fleet.bootstrap import REPLY_PREFIX, WINDOWS_STEPS, Options, reply
-from frogzmq.cli.fleet.installation import INSTALL_TIMEOUT_S, last_lines, run
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.fleet.bootstrap import REPLY_PREFIX, WINDOWS_STEPS, Options, reply
+from frogzmq.fleet.installation import INSTALL_TIMEOUT_S, last_lines, run
 from frogzmq.platform import processes
 
 LOGIN_TIMEOUT_S = 300.0  # the user may have to type a password

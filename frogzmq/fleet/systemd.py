@@ -1,10 +1,13 @@
-"""The systemd side of ``frogzmq service``: the units' text, and calls to ``systemctl`` and ``loginctl``."""
+"""The peer's and the worker's systemd units: their files, and calls to ``systemctl`` and ``loginctl``."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
+from frogzmq.config import xdg_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.platform.files import current_user
 from frogzmq.platform.processes import shell_command
@@ -12,8 +15,16 @@ from frogzmq.runtime.process import USER_UNIT
 
 UNIT_NAME = USER_UNIT
 WORKER_UNIT_NAME = "frogzmq-worker.service"
+START_TIMEOUT_S = 60.0
 COMMAND_TIMEOUT_S = 60.0
 WORKER_STOP_TIMEOUT_S = 45  # more than the worker needs to end its job, and less than COMMAND_TIMEOUT_S
+# The settings of the installing shell that select the worker's GPUs, caches and package indexes.
+WORKER_VARIABLE = re.compile(
+    r"PATH|\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|CUDA_HOME|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR"
+    r"|HSA_OVERRIDE_GFX_VERSION"
+    r"|XDG_CACHE_HOME|HF_(HOME|HUB_CACHE|ENDPOINT)|(UV|PIP)_(?!\w*(TOKEN|PASSWORD))\w+"
+    r"|SSL_CERT_(FILE|DIR)|SSL_CLIENT_CERT|(REQUESTS|CURL)_CA_BUNDLE|(?i:(https?|all|no)_proxy)"
+)
 UNIT_HEADER = "# Written by `frogzmq service install`, which replaces this file.\n"
 # There is no RuntimeDirectory=, because systemd would delete the directory when the unit stops, even if
 # another peer is using it. The peer creates the directory itself.
@@ -61,6 +72,20 @@ NoNewPrivileges=yes
 [Install]
 WantedBy=default.target
 """
+
+
+def config_home() -> Path:
+    base = xdg_dir("XDG_CONFIG_HOME", ".config")
+    if base is None:
+        raise ConfigError(
+            "This user has no writable configuration directory for a systemd unit. Check HOME and "
+            "XDG_CONFIG_HOME."
+        )
+    return base
+
+
+def unit_path(unit: str) -> Path:
+    return config_home() / "systemd" / "user" / unit
 
 
 def unit_text(command: Sequence[str], variables: Mapping[str, str | None], unit: str = UNIT_NAME) -> str:

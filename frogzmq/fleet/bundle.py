@@ -15,7 +15,7 @@ from frogzmq.errors import ConfigError
 
 PIP_DIR = "vendor/pip"  # for environments without a recent pip
 _METADATA_DIR = "metadata/"
-_MAIN = b"from frogzmq.cli.fleet.bootstrap import main\n\nmain()\n"
+_MAIN = b"from frogzmq.fleet.bootstrap import main\n\nmain()\n"
 
 
 def pack() -> bytes:

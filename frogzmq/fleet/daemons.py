@@ -13,12 +13,12 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from frogzmq.cli.fleet.installation import last_lines, run
-from frogzmq.cli.service import systemd
-from frogzmq.cli.service.commands import START_TIMEOUT_S, unit_path
 from frogzmq.compat import StrEnum
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.fleet import systemd
+from frogzmq.fleet.installation import last_lines, run
+from frogzmq.fleet.systemd import START_TIMEOUT_S, unit_path
 from frogzmq.platform import children, local_socket, processes
 from frogzmq.remote.worker.lock import LOCK_NAME
 from frogzmq.remote.worker.settings import worker_dir

@@ -24,8 +24,8 @@ from pathlib import Path
 from urllib.parse import unquote, urlparse
 
 import frogzmq
-from frogzmq.cli.fleet import bundle
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.fleet import bundle
 from frogzmq.platform import files
 
 INSTALL_TIMEOUT_S = 3600.0

@@ -19,8 +19,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
-from frogzmq.cli.fleet.installation import Installation, find_installed, locked, run
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.fleet.installation import Installation, find_installed, locked, run
 
 REPLY_PREFIX = b"frogzmq-reply "  # a shell's startup files may print other lines
 WINDOWS_STEPS = (
@@ -93,7 +93,7 @@ def _run(bundle: Path, options: Options) -> int:
         installation.stage(libraries)
         sys.path[1:1] = installation.staged_sites
         # The dependencies can be imported from here on.
-        entry = importlib.import_module("frogzmq.cli.fleet.rollout")
+        entry = importlib.import_module("frogzmq.fleet.rollout")
         return int(entry.continue_bundle(installation, options, notify))
 
 

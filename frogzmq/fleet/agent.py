@@ -18,17 +18,16 @@ from typing import Any, Literal
 from pydantic import BaseModel, ValidationError
 
 import frogzmq
-from frogzmq.cli.fleet.backup import Backup
-from frogzmq.cli.fleet.bootstrap import describe
-from frogzmq.cli.fleet.daemons import Daemons, Launch, Role
-from frogzmq.cli.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, locked
-from frogzmq.cli.service import systemd
-from frogzmq.cli.service.commands import WORKER_VARIABLE
 from frogzmq.client.peer_query import PeerQuery
 from frogzmq.compat import StrEnum
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import write_atomic
+from frogzmq.fleet import systemd
+from frogzmq.fleet.backup import Backup
+from frogzmq.fleet.bootstrap import describe
+from frogzmq.fleet.daemons import Daemons, Launch, Role
+from frogzmq.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, locked
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHost, KnownHosts, valid_endpoints
 from frogzmq.platform import files, processes
@@ -159,7 +158,7 @@ class Agent:
         if self._daemons.is_service(Role.WORKER):  # its environment may have been deleted
             return worker is None and os.path.dirname(sys.executable) not in Role.WORKER.read_unit()
         needed = filter(_JOB_VARIABLE.fullmatch, worker.env if worker else [])
-        lost = sorted(name for name in needed if not WORKER_VARIABLE.fullmatch(name))
+        lost = sorted(name for name in needed if not systemd.WORKER_VARIABLE.fullmatch(name))
         if lost:
             self._notify(
                 f"Its worker will not start at boot, because a service would lack {', '.join(lost)}. "

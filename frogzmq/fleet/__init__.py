@@ -6,3 +6,5 @@ same build, so their messages need no version.
 
 ``bootstrap``, ``bundle`` and ``installation`` run before any dependency is installed, and must import none.
 """
+
+UPGRADE_TIMEOUT_S = 86400  # how long an upgrade waits for running jobs

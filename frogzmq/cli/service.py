@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 import time
 from pathlib import Path
@@ -12,8 +11,6 @@ from typing import Annotated
 import typer
 
 from frogzmq.cli import worker as worker_commands
-from frogzmq.cli.service import systemd
-from frogzmq.cli.service.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl
 from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app
 from frogzmq.compat import module_command
@@ -24,10 +21,11 @@ from frogzmq.config import (
     locate_runtime_dir,
     runtime_dir,
     state_dir,
-    xdg_dir,
 )
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
+from frogzmq.fleet import systemd
+from frogzmq.fleet.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
 from frogzmq.platform import local_socket, processes
 from frogzmq.platform.files import current_user, make_private_dir
 from frogzmq.remote.worker.settings import Policy, describe_allowed
@@ -35,19 +33,11 @@ from frogzmq.runtime.upgrade import has_worker
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.reports import printable
 
-START_TIMEOUT_S = 60.0
 # How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
 TAKEOVER_TIMEOUT_S = 3600.0
 POLL_INTERVAL_S = 0.1
 TAKEOVER_POLL_INTERVAL_S = 1.0
 RESTART_COMMAND = "systemctl --user restart frogzmq-peer"
-# The settings of the installing shell that select the worker's GPUs, caches and package indexes.
-WORKER_VARIABLE = re.compile(
-    r"PATH|\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|CUDA_HOME|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR"
-    r"|HSA_OVERRIDE_GFX_VERSION"
-    r"|XDG_CACHE_HOME|HF_(HOME|HUB_CACHE|ENDPOINT)|(UV|PIP)_(?!\w*(TOKEN|PASSWORD))\w+"
-    r"|SSL_CERT_(FILE|DIR)|SSL_CLIENT_CERT|(REQUESTS|CURL)_CA_BUNDLE|(?i:(https?|all|no)_proxy)"
-)
 
 app = new_app("Keep this machine's peer and worker running as systemd user services.")
 
@@ -201,20 +191,6 @@ def run(
 
 
 # ------------------------------------------------------------------------------------- the unit file
-def _config_home() -> Path:
-    base = xdg_dir("XDG_CONFIG_HOME", ".config")
-    if base is None:
-        raise ConfigError(
-            "This user has no writable configuration directory for a systemd unit. Check HOME and "
-            "XDG_CONFIG_HOME."
-        )
-    return base
-
-
-def unit_path(unit: str) -> Path:
-    return _config_home() / "systemd" / "user" / unit
-
-
 def _unit_texts(variables: dict[str, str | None], worker: bool) -> dict[str, str]:
     # -P: a file such as ~/random.py must not be imported. sys.executable is not resolved, because a virtual
     # environment's python is a symbolic link that leads out of the environment.
@@ -222,7 +198,8 @@ def _unit_texts(variables: dict[str, str | None], worker: bool) -> dict[str, str
     units = {UNIT_NAME: systemd.unit_text(command, variables)}
     if worker:
         env = environment()
-        variables = variables | {name: env[name] for name in sorted(env) if WORKER_VARIABLE.fullmatch(name)}
+        names = filter(systemd.WORKER_VARIABLE.fullmatch, sorted(env))
+        variables = variables | {name: env[name] for name in names}
         units[WORKER_UNIT_NAME] = systemd.unit_text([*command, "--worker"], variables, WORKER_UNIT_NAME)
     return units
 
@@ -231,7 +208,7 @@ def _settings_file(explicit: Path | None) -> Path | None:
     env = environment()
     if path := explicit or env.get("FROGZMQ_CONFIG"):
         return expand_path(path, env, "settings file").absolute()
-    default = _config_home() / "frogzmq" / "peer.toml"
+    default = systemd.config_home() / "frogzmq" / "peer.toml"
     return default if default.exists() else None
 
 
@@ -313,7 +290,7 @@ def _start(runtime: Path | None) -> None:
             if peer.stop_if_idle():
                 print(f"Stopped the idle peer that was running (pid {other_pid}).")
     systemctl("start", UNIT_NAME)
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + systemd.START_TIMEOUT_S
     while (pid := _peer_pid(_directory(runtime))) is None:
         if systemd.has_exited() or time.monotonic() >= deadline:
             raise PeerUnreachable(
@@ -360,7 +337,7 @@ def _peer_pid(directory: Path) -> int | None:
 # -------------------------------------------------------------------------------- the running worker
 def _run_worker() -> None:
     """Run the worker. It waits for the peer's service, whose place a peer that it started would take."""
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + systemd.START_TIMEOUT_S
     while _peer_pid(_directory()) is None:
         if time.monotonic() >= deadline:
             raise PeerUnreachable(
@@ -387,7 +364,7 @@ def _start_with_worker(runtime: Path | None) -> None:
     if other_is_running:
         print("Another worker is running, probably in a terminal. The service takes over when it exits.")
         return
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + systemd.START_TIMEOUT_S
     while worker_commands.query_status(_directory(runtime)) is None:
         if systemd.has_exited(WORKER_UNIT_NAME) or time.monotonic() >= deadline:
             raise PeerUnreachable(

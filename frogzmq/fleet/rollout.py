@@ -13,20 +13,20 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from frogzmq.cli.fleet import ssh
-from frogzmq.cli.fleet.agent import Agent, Command
-from frogzmq.cli.fleet.bootstrap import Options
-from frogzmq.cli.fleet.installation import Installation
-from frogzmq.cli.options import UPGRADE_TIMEOUT_S
-from frogzmq.commands import EXIT_CHECK_FAILED
+from frogzmq.commands import EXIT_CHECK_FAILED, print_progress
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.fleet import UPGRADE_TIMEOUT_S, ssh
+from frogzmq.fleet.agent import Agent, Command
+from frogzmq.fleet.bootstrap import Options
+from frogzmq.fleet.installation import Installation
 from frogzmq.platform import signals
 from frogzmq.text import list_some, printable_lines
+from frogzmq.wire.launch import WorkerStatus
 
 POLL_INTERVAL_S = 1.0
 SETTLE_S = 4.0  # A job that a worker claimed just before its drain starts within this time.
@@ -38,18 +38,21 @@ class Participant:
 
     name: str
     retry: str  # the command that continues after an error
+    report: Callable[[str], None]  # receives lines of progress
     agent: Agent | ssh.Connection | None = None
     key: str = ""
     python: str = ""
     has_worker: bool = False
     must_switch: bool = False
     result: str = "Up to date."
+    worker: WorkerStatus | None = None  # only `add` asks for it
+    test_result: str = ""
     error: FrogError | None = None
 
     @classmethod
-    def local(cls, runtime: Path | None) -> Participant:
+    def local(cls, runtime: Path | None, report: Callable[[str], None]) -> Participant:
         """Check this machine, on which the build is installed already."""
-        machine = cls("this machine", "frogzmq upgrade")
+        machine = cls("this machine", "frogzmq upgrade", report)
         machine.agent = Agent(runtime, machine.notify)
         for_all([machine], cls.check)
         return machine
@@ -65,8 +68,7 @@ class Participant:
         self.agent.start_agent(bundle, options)
 
     def notify(self, text: str) -> None:
-        with suppress(OSError):  # the terminal may be closed
-            sys.stderr.write(printable_lines(f"{self.name}: {text}\n"))
+        self.report(f"{self.name}: {text}")
 
     def check(self, command: Command = Command.LOCAL_UPGRADE) -> None:
         found = self.call("check", command=command)
@@ -144,16 +146,17 @@ def _wait_until_idle(machines: list[Participant], timeout_s: float) -> str:
         time.sleep(POLL_INTERVAL_S)
 
 
-def report(machines: list[Participant]) -> int:
-    """Print a row for each machine, and return the exit code."""
+def summarize(machines: list[Participant]) -> str:
+    """Return a table of the machines' results."""
+    rows = []
     width = max(len(machine.name) for machine in machines)
     for machine in machines:
         label, text = f"{machine.name:{width}}  ok      ", machine.result
         if machine.error is not None:
             label = f"{machine.name:{width}}  FAILED  "
             text = f"{str(machine.error).strip()}\nTo finish: {machine.retry}"
-        print(printable_lines(label + textwrap.indent(text, " " * len(label)).lstrip()))
-    return EXIT_CHECK_FAILED if any(machine.error for machine in machines) else 0
+        rows.append(label + textwrap.indent(text, " " * len(label)).lstrip())
+    return printable_lines("\n".join(rows))
 
 
 def exit_cleanly_on_signals() -> None:
@@ -171,7 +174,8 @@ def continue_bundle(installation: Installation, options: Options, notify: Callab
             with ThreadPoolExecutor(1) as executor:  # a signal interrupts only the main thread
                 ssh.serve(lambda request: executor.submit(agent.call, **request).result())
             return 0
-        machines = [Participant(platform.node(), f"python3 {sys.argv[0]}", agent)]
-        for_all(machines, Participant.check)
-        roll_out(machines, UPGRADE_TIMEOUT_S, now=False)
-        return report(machines)
+        machine = Participant(platform.node(), f"python3 {sys.argv[0]}", print_progress, agent)
+        for_all([machine], Participant.check)
+        roll_out([machine], UPGRADE_TIMEOUT_S, now=False)
+        notify(summarize([machine]))
+        return EXIT_CHECK_FAILED if machine.error else 0

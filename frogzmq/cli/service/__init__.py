@@ -1,1 +1,0 @@
-"""``frogzmq service``: runs the peer and the worker under systemd."""
