@@ -19,7 +19,6 @@ from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.fleet import bundle, ssh
 from frogzmq.fleet.agent import Command, trust
-from frogzmq.fleet.bootstrap import Options
 from frogzmq.fleet.installation import find_installed, run
 from frogzmq.fleet.logins import Login, read_logins
 from frogzmq.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, roll_out
@@ -74,7 +73,7 @@ def add(
 
     def check(machine: Participant) -> None:
         known_python = "" if python else known.get(machine.name, "")
-        options = Options(is_explicit=bool(python), known_python=known_python, libraries=libraries)
+        options = bundle.Options(is_explicit=bool(python), known_python=known_python, libraries=libraries)
         machine.start_agent(packed, options)
         machine.check(Command.ADD)
 

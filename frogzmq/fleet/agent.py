@@ -25,9 +25,8 @@ from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import write_atomic
 from frogzmq.fleet import systemd
 from frogzmq.fleet.backup import Backup
-from frogzmq.fleet.bootstrap import describe
 from frogzmq.fleet.daemons import Daemons, Launch, Role
-from frogzmq.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, locked
+from frogzmq.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, describe, locked
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHost, KnownHosts, valid_endpoints
 from frogzmq.platform import files, processes

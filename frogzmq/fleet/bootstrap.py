@@ -16,45 +16,16 @@ import site
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.fleet.installation import Installation, find_installed, locked, run
+from frogzmq.fleet.bundle import WINDOWS_STEPS, Options, reply
+from frogzmq.fleet.installation import Installation, describe, find_installed, locked, run
 
-REPLY_PREFIX = b"frogzmq-reply "  # a shell's startup files may print other lines
-WINDOWS_STEPS = (
-    "Windows needs the manual steps: install frogzmq there, run `frogzmq invite` here, and then `frogzmq "
-    "join TOKEN` and `frogzmq worker --allow NAME` there. After later installations, run `frogzmq upgrade` "
-    "there."
-)
 _MARKER = "created-by-frogzmq"  # in a new environment, once that is complete
 _INTERPRETER = r"^(/.*?/python[\d.]*) "
 _DAEMONS = (r".*frogzmq (worker|service run --worker)", r".*frogzmq(\.daemon$| peer| service run)")
-
-
-@dataclass
-class Options:
-    """What a bundle is asked to do."""
-
-    is_remote: bool = True
-    is_explicit: bool = False  # whether the user has named the interpreter
-    known_python: str = ""  # the interpreter that an earlier command has chosen
-    is_final: bool = False  # whether this command has chosen the interpreter
-    libraries: dict[str, str] = field(default_factory=dict)  # requirements by name, for a new environment
-
-
-def reply(**fields: object) -> None:
-    """Send a message through SSH. The current step continues if the connection is lost."""
-    with suppress(OSError):
-        os.write(sys.stdout.fileno(), b"\n" + REPLY_PREFIX + json.dumps(fields).encode() + b"\n")
-
-
-def describe(error: Exception) -> str:
-    """Return the message for a step that has failed."""
-    if isinstance(error, OSError):
-        return f"{error}. Check the free space and the permissions there."
-    return str(error)
 
 
 def main() -> None:
@@ -92,9 +63,9 @@ def _run(bundle: Path, options: Options) -> int:
             libraries = {name: libraries[name] for name in libraries.keys() & {"torch"}}
         installation.stage(libraries)
         sys.path[1:1] = installation.staged_sites
-        # The dependencies can be imported from here on.
-        entry = importlib.import_module("frogzmq.fleet.rollout")
-        return int(entry.continue_bundle(installation, options, notify))
+        from frogzmq.fleet.rollout import continue_bundle  # needs the dependencies that were just staged
+
+        return continue_bundle(installation, options, notify)
 
 
 def _find_environment(installation: Installation, options: Options) -> str | None:

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import io
+import json
+import os
 import re
+import sys
 import zipfile
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 from importlib import metadata
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -14,8 +19,31 @@ import frogzmq
 from frogzmq.errors import ConfigError
 
 PIP_DIR = "vendor/pip"  # for environments without a recent pip
+REPLY_PREFIX = b"frogzmq-reply "  # a shell's startup files may print other lines
+WINDOWS_STEPS = (
+    "Windows needs the manual steps: install frogzmq there, run `frogzmq invite` here, and then `frogzmq "
+    "join TOKEN` and `frogzmq worker --allow NAME` there. After later installations, run `frogzmq upgrade` "
+    "there."
+)
 _METADATA_DIR = "metadata/"
 _MAIN = b"from frogzmq.fleet.bootstrap import main\n\nmain()\n"
+
+
+@dataclass
+class Options:
+    """What a bundle is asked to do."""
+
+    is_remote: bool = True
+    is_explicit: bool = False  # whether the user has named the interpreter
+    known_python: str = ""  # the interpreter that an earlier command has chosen
+    is_final: bool = False  # whether this command has chosen the interpreter
+    libraries: dict[str, str] = field(default_factory=dict)  # requirements by name, for a new environment
+
+
+def reply(**fields: object) -> None:
+    """Send a message through SSH. The current step continues if the connection is lost."""
+    with suppress(OSError):
+        os.write(sys.stdout.fileno(), b"\n" + REPLY_PREFIX + json.dumps(fields).encode() + b"\n")
 
 
 def pack() -> bytes:

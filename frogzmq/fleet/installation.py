@@ -59,6 +59,13 @@ def run(
     return done.stdout.decode(errors="replace")
 
 
+def describe(error: Exception) -> str:
+    """Return the message for a step that has failed."""
+    if isinstance(error, OSError):
+        return f"{error}. Check the free space and the permissions there."
+    return str(error)
+
+
 def last_lines(output: bytes) -> str:
     return "\n".join(output.decode(errors="replace").strip().splitlines()[-QUOTED_LINES:])
 

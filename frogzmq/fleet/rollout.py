@@ -22,7 +22,7 @@ from frogzmq.commands import EXIT_CHECK_FAILED, print_progress
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fleet import UPGRADE_TIMEOUT_S, ssh
 from frogzmq.fleet.agent import Agent, Command
-from frogzmq.fleet.bootstrap import Options
+from frogzmq.fleet.bundle import Options
 from frogzmq.fleet.installation import Installation
 from frogzmq.platform import signals
 from frogzmq.text import list_some, printable_lines

@@ -15,7 +15,7 @@ from dataclasses import asdict
 from typing import Any
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
-from frogzmq.fleet.bootstrap import REPLY_PREFIX, WINDOWS_STEPS, Options, reply
+from frogzmq.fleet.bundle import REPLY_PREFIX, WINDOWS_STEPS, Options, reply
 from frogzmq.fleet.installation import INSTALL_TIMEOUT_S, last_lines, run
 from frogzmq.platform import processes
 

@@ -12,7 +12,6 @@ from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fleet import bundle
 from frogzmq.fleet.agent import Agent, Command
-from frogzmq.fleet.bootstrap import Options
 from frogzmq.fleet.logins import Login, read_logins
 from frogzmq.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, roll_out
 from frogzmq.platform.processes import shell_command
@@ -61,7 +60,7 @@ def _select(directory: Path, names: list[str]) -> list[NamedMachine]:
 
 
 def _check(machine: Participant, login: Login, packed: bytes) -> None:
-    machine.start_agent(packed, Options(known_python=login.python))
+    machine.start_agent(packed, bundle.Options(known_python=login.python))
     machine.check(Command.UPGRADE)
     if machine.key != login.key:
         machine.retry = shell_command(["frogzmq", "add", login.target])
