@@ -18,7 +18,10 @@ from rich.text import Text
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
 from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
-from frogzmq.client.peer_query import PeerQuery, ensure_persistent_peer
+from frogzmq.client.peer_query import ensure_persistent_peer, read_snapshot
+from frogzmq.client.snapshot import (
+    MachineStatus,
+)
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.core.connections.authorization import Source
@@ -175,9 +178,9 @@ def _is_listed(machine: NamedMachine) -> bool:
         return False
     if machine.host is not None and not machine.host.forgotten:
         return True
-    has_link = machine.connected and "endpoint" in machine.status
-    is_authorized_member = machine.connected and bool(machine.authorized_by)
-    return has_link or is_authorized_member or machine.authorized_by == Source.CONFIGURATION
+    has_link = machine.connected and machine.status.endpoint is not None
+    is_authorized_member = machine.connected and bool(machine.status.authorized_by)
+    return has_link or is_authorized_member or machine.status.authorized_by == Source.CONFIGURATION
 
 
 def _listing(machine: NamedMachine) -> dict[str, Any]:
@@ -185,24 +188,23 @@ def _listing(machine: NamedMachine) -> dict[str, Any]:
     status = machine.status
     host = machine.host
     if host is None or host.forgotten:
-        host = KnownHost.model_construct(key=machine.key, how=machine.authorized_by or "not authenticated")
-    state = str(status.get("state", "unknown")) if "endpoint" in status else "unknown"
+        host = KnownHost.model_construct(key=machine.key, how=status.authorized_by or "not authenticated")
+    state = "unknown" if status.endpoint is None else status.state
     if host.blocked:
         state = "revoked" if host.revoked else "denied"
-    other_protocol = status.get("other_protocol")
-    reason = status.get("reason") if other_protocol is None else other_protocol_text(other_protocol)
+    reason = status.reason if status.other_protocol is None else other_protocol_text(status.other_protocol)
     return {
         "peer": machine.peer,
         "name": machine.name,
         "alias": host.alias,
         "state": state,
-        "endpoint": status.get("endpoint") or "",
-        "way": status.get("way") or "",  # route type: direct, relayed or called (an inbound connection)
+        "endpoint": status.endpoint or "",
+        "way": status.way,
         "addresses": host.addresses,
         "how": host.how,
         "key": keys.format_key(host.key),
-        "reason": "" if host.blocked else reason or "",
-        "other_protocol": other_protocol,  # None unless its protocol version is known to differ
+        "reason": "" if host.blocked else reason,
+        "other_protocol": status.other_protocol,
     }
 
 
@@ -236,6 +238,15 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
         print("No other machine is known. To pair one, create a token with `frogzmq invite`.")
     if query_error:
         print(f"({query_error})", file=sys.stderr)
+
+
+def report_other_protocols(runtime: Path | None) -> bool:
+    """Name the machines that are left out because of their protocol version. Return whether there are any."""
+    machines = read_machines(locate_runtime_dir(explicit=runtime)[0])[0]
+    messages = [machine.mismatch for machine in machines if machine.mismatch]
+    for message in messages:
+        print(f"frogzmq: A machine is left out. {message}", file=sys.stderr)
+    return bool(messages)
 
 
 # ---------------------------------------------------------------- invite and join
@@ -324,18 +335,15 @@ def join(runtime: Path | None, text: str) -> None:
         contents.allow(token.key, other.name, addresses, "joined with its token")
     print(f"Joined {other.name} ({other.peer}).")
     deadline = time.monotonic() + CONNECT_TIMEOUT_S
-    row = dict[str, Any]()
-    while time.monotonic() < deadline and row.get("state") != "up":
+    link = MachineStatus()
+    while time.monotonic() < deadline and link.state != "up":
         time.sleep(0.2)
-        with PeerQuery(directory) as peer:
-            links = {link.get("peer"): link for link in peer.snapshot()["peers"]}
-        row = links.get(other.peer, row)
-    if row.get("state") == "up":
-        print(f"Connected to {row['name']}. Run `frogzmq peers` to list all machines in the cluster.")
+        link = read_snapshot(directory).link_to(other.peer) or link
+    if link.state == "up":
+        print(f"Connected to {link.name}. Run `frogzmq peers` to list all machines in the cluster.")
     else:
-        state = row.get("state", "unknown")
-        reason = row.get("reason") or row.get("tried") or ""
-        print(f"frogzmq: Not connected to {other.name} yet (state: {state}). {reason}", file=sys.stderr)
+        reason = link.reason or link.tried or ""
+        print(f"frogzmq: Not connected to {other.name} yet (state: {link.state}). {reason}", file=sys.stderr)
 
 
 def _read_token_argument(text: str) -> str:

@@ -260,7 +260,7 @@ def _measured_links(directory: Path) -> list[Link]:
     An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
     """
     from frogzmq.cli.monitor.feed import read_state_once
-    from frogzmq.client.machines import report_other_protocols
+    from frogzmq.cli.pairing import report_other_protocols
     from frogzmq.client.peer_query import PeerQuery
 
     alternative = "Alternatively, specify the bandwidth of each machine, as in --machines 20Mbit,50Mbit."

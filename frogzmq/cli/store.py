@@ -15,9 +15,9 @@ from rich.table import Table
 from rich.text import Text
 
 from frogzmq.cli.options import RuntimeDir
+from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.cli.progress import ProgressBars
 from frogzmq.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
-from frogzmq.client.machines import report_other_protocols
 from frogzmq.client.store import CatalogRow, StoreClient
 from frogzmq.commands import EXIT_ERROR, console, new_app
 from frogzmq.config import locate_runtime_dir

@@ -1,19 +1,17 @@
-"""Resolves the machine names that commands accept, from the known-hosts file and the running peer.
-
-A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapshot``). Its ``peers`` key
-lists the connected machines, and its ``swarm`` key lists all machines that the peer knows through gossip.
-"""
+"""Resolves the machine names that commands accept, from the known-hosts file and the running peer."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.config import locate_runtime_dir, state_dir
+from frogzmq.client.peer_query import read_snapshot
+from frogzmq.client.snapshot import (
+    MachineStatus,
+    PeerSnapshot,
+)
+from frogzmq.config import state_dir
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name, distinct_names, suffixed_names
 from frogzmq.errors import ConfigError, FrogError
@@ -22,9 +20,6 @@ from frogzmq.keys.known_hosts import KnownHost, KnownHosts
 from frogzmq.text import list_some
 from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
-
-# States of a reachable machine. "up" and "slow" describe a link, and "alive" comes from gossip.
-CONNECTED = ("up", "slow", "alive")
 
 
 @dataclass
@@ -35,7 +30,7 @@ class NamedMachine:
     name: str
     key: str = ""  # empty if the machine is not in the known-hosts file and has not authenticated
     host: KnownHost | None = None  # its entry in the known-hosts file
-    status: Mapping[str, Any] = field(default_factory=dict)  # its row in the snapshot, if it has one
+    status: MachineStatus = field(default_factory=MachineStatus)
     other_names: list[str] = field(default_factory=list)
     is_local: bool = False
 
@@ -44,18 +39,13 @@ class NamedMachine:
 
     @property
     def connected(self) -> bool:
-        return self.status.get("state") in CONNECTED
+        return self.status.has_open_link or self.status.state == "alive"
 
     @property
     def mismatch(self) -> str:
         """A message with the remedy if the machine has another protocol version, or an empty string."""
-        protocol = self.status.get("other_protocol")
+        protocol = self.status.other_protocol
         return "" if protocol is None else other_protocol_text(protocol, printable(self.name))
-
-    @property
-    def authorized_by(self) -> str:
-        """The ``Source`` that authorizes the machine on the running peer, or an empty string."""
-        return str(self.status.get("authorized_by", ""))
 
     @property
     def forgotten(self) -> bool:
@@ -69,42 +59,30 @@ def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
     The error is empty on success. If the query fails, the machines come from the known-hosts file only.
     """
     try:
-        with PeerQuery(directory) as peer:
-            snapshot = peer.snapshot()
-            query_error = ""
+        snapshot = read_snapshot(directory)
     except FrogError as error:
-        snapshot = {}
-        query_error = str(error)
-    return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), query_error
+        return list_machines(directory, None), str(error)
+    return list_machines(directory, snapshot), ""
 
 
-def report_other_protocols(runtime: Path | None) -> bool:
-    """Name the machines that are left out because of their protocol version. Return whether there are any."""
-    machines = read_machines(locate_runtime_dir(explicit=runtime)[0])[0]
-    messages = [machine.mismatch for machine in machines if machine.mismatch]
-    for message in messages:
-        print(f"frogzmq: A machine is left out. {message}", file=sys.stderr)
-    return bool(messages)
-
-
-def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> list[NamedMachine]:
-    """Combine the known hosts with a peer's snapshot, which is empty if no peer is running."""
+def list_machines(directory: Path, snapshot: PeerSnapshot | None) -> list[NamedMachine]:
+    """Combine a peer's known hosts with its snapshot, which is None if it is not running."""
     machines = {
         host.peer: NamedMachine(host.peer, host.name, host.key, host, other_names=list(host.other_names))
-        for host in hosts
+        for host in KnownHosts(state_dir(directory)).read().machines
     }
-    if snapshot:
-        me = snapshot["me"]
-        for row in (*snapshot["swarm"].get("members", ()), *snapshot["peers"], me):
-            if not row["peer"]:  # a configured address at which no peer has answered
+    if snapshot is not None:
+        me = MachineStatus(peer=snapshot.me.peer, name=snapshot.me.name, key=snapshot.me.key)
+        for status in (*snapshot.gossiped, *snapshot.links, me):
+            if not status.peer:
                 continue
-            machine = machines.setdefault(row["peer"], NamedMachine(row["peer"], ""))
+            machine = machines.setdefault(status.peer, NamedMachine(status.peer, ""))
             machine.other_names.append(machine.name)
-            machine.name = row["name"] or machine.name
-            machine.key = machine.key or row.get("key", "")
-            machine.status = row
-            machine.is_local = row is me
-        machines[me["peer"]].other_names += snapshot.get("former_names", ())
+            machine.name = status.name or machine.name
+            machine.key = machine.key or status.key
+            machine.status = status
+            machine.is_local = status is me
+        machines[me.peer].other_names += snapshot.former_names
     names = distinct_names({peer: entry.name for peer, entry in machines.items() if not entry.forgotten})
     for peer, machine in machines.items():
         machine.name = names.get(peer, machine.name or peer)

@@ -6,6 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.client.lifecycle import connect
+from frogzmq.client.snapshot import (
+    PeerSnapshot,
+)
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
 from frogzmq.platform import polling
@@ -61,6 +64,11 @@ class PeerQuery(ControlConnection):
     def _require_same_protocol(self) -> None:
         if self.protocol != PROTOCOL:
             raise upgrade.mismatch(self, self._env)
+
+
+def read_snapshot(directory: Path, timeout_s: float = ANSWER_TIMEOUT_S) -> PeerSnapshot:
+    with PeerQuery(directory, timeout_s) as peer:
+        return PeerSnapshot.parse(peer.snapshot())
 
 
 def ensure_persistent_peer(directory: Path) -> Identity:

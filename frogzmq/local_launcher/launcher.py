@@ -383,7 +383,7 @@ class Launcher:
         try:
             snapshot = peer_snapshot(self.runtime)
             return local_wait_shares(snapshot, self.spec.job, ranks, self._world_size, since)
-        except (FrogError, KeyError):  # a peer of another release may not track waiting times
+        except FrogError:
             return {}
 
     def _fetch_outcomes(self, node_rank: int) -> list[RankOutcome]:

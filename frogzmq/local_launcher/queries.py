@@ -4,40 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
 
+from frogzmq.client.snapshot import (
+    Departure,
+    GroupSummary,
+    PeerSnapshot,
+)
 from frogzmq.config import environment, locate_runtime_dir
 from frogzmq.errors import FrogError
-from frogzmq.local_launcher.restarts import LocalMember, MemberKey, Teams
+from frogzmq.local_launcher.restarts import MemberKey, Teams
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S, ControlConnection
+from frogzmq.wire.messages.jobs import ParticipantState
 
 QUERY_TIMEOUT_S = 2.0
 
 
-def peer_snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
+def peer_snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> PeerSnapshot:
     with ControlConnection(locate_runtime_dir(explicit=runtime)[0], environment(), timeout_s) as peer:
-        return peer.peek()
+        return PeerSnapshot.parse(peer.peek())
 
 
 def member_pids(runtime: Path | None) -> set[int]:
     """Return the pids of this machine's team members. The set is empty if the peer does not answer."""
     try:
-        snapshot = peer_snapshot(runtime, QUERY_TIMEOUT_S)
+        return peer_snapshot(runtime, QUERY_TIMEOUT_S).local_pids(ParticipantState.MEMBER)
     except FrogError:
         return set()
-    return {
-        participant["pid"]
-        for row in snapshot["jobs"]
-        for participant in row["parties"]
-        if row["machine"] == snapshot["me"]["name"] and participant["state"] == "member"
-    }
-
-
-class Departure(NamedTuple):
-    """A rank that has broken its process group, and the error that the other ranks have received."""
-
-    rank: int
-    text: str
 
 
 class JobGroups:
@@ -47,7 +39,7 @@ class JobGroups:
         self._runtime = runtime
         self._job = job
         self._world_size = world_size
-        self._earlier = {group["gid"] for group in self._query()}
+        self._earlier = {group.gid for group in self._query()}
 
     def first_departure(self) -> Departure | None:
         """Return the rank that broke a group, or None if none did or the peer does not answer.
@@ -56,34 +48,25 @@ class JobGroups:
         exits does not show the cause.
         """
         for group in reversed(self._query()):
-            if group["gid"] not in self._earlier and group["broken_by"]:
-                return Departure(**group["broken_by"])
+            if group.gid not in self._earlier and group.broken_by:
+                return group.broken_by
         return None
 
-    def _query(self) -> list[dict[str, Any]]:
+    def _query(self) -> list[GroupSummary]:
         try:
-            snapshot = peer_snapshot(self._runtime, QUERY_TIMEOUT_S)
+            return peer_snapshot(self._runtime, QUERY_TIMEOUT_S).groups_of(self._job, self._world_size)
         except FrogError:
             return []
-        groups = [*snapshot["past_groups"], *snapshot["groups"]]
-        return [group for group in groups if (group["job"], group["size"]) == (self._job, self._world_size)]
 
 
-def read_teams(snapshot: dict[str, Any]) -> Teams:
+def read_teams(snapshot: PeerSnapshot) -> Teams:
     """Extract the members of all teams from a peer's snapshot."""
     alive: dict[str, set[MemberKey]] = {}
-    local = []
-    for row in snapshot["jobs"]:
-        pids = [
-            participant["pid"]
-            for participant in row["parties"]
-            if participant["state"] == "member" and row["reachable"]
-        ]
-        alive.setdefault(row["job"], set()).update((row["peer"], pid) for pid in pids)
-        for member in row["local_members"]:
-            partners = frozenset((peer, pid) for peer, pid in member["partners"])
-            local.append(LocalMember(**member | {"job": row["job"], "partners": partners}))
-    return Teams(alive, sorted(local, key=lambda member: member.number))
+    for job in snapshot.jobs:
+        if job.reachable:
+            members = {(job.peer, pid) for pid in job.pids(ParticipantState.MEMBER)}
+            alive.setdefault(job.name, set()).update(members)
+    return Teams(alive, snapshot.local_members())
 
 
 def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool]) -> bool:
@@ -96,12 +79,6 @@ def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool
         snapshot = peer_snapshot(runtime)
     except FrogError:
         return False
-    done = {member.pid for member in read_teams(snapshot).local if member.is_present and member.is_done}
-    return any(
-        participant["state"] in ("waiting", "member")
-        and participant["pid"] not in done
-        and is_relevant(participant["pid"])
-        for row in snapshot["jobs"]
-        if row["peer"] == snapshot["me"]["peer"]
-        for participant in row["parties"]
-    )
+    done = {member.pid for member in snapshot.local_members() if member.is_present and member.is_done}
+    pids = snapshot.local_pids(ParticipantState.WAITING, ParticipantState.MEMBER)
+    return any(is_relevant(pid) for pid in pids - done)

@@ -12,25 +12,15 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from frogzmq.client.snapshot import (
+    LocalMember,
+)
+
 RESTART_DELAY_S = 2.0  # a bug that crashes all members has usually done so by then
 JOIN_QUERY_INTERVAL_S = 0.25  # much less than the 2 s after which a member starts to train alone
 IDLE_QUERY_INTERVAL_S = 5.0
 
 MemberKey: TypeAlias = tuple[str, int]  # the peer ID of a member's machine, and its pid
-
-
-@dataclass(frozen=True)
-class LocalMember:
-    """A current or recent member on this machine. See ``HeartbeatRelay.local_members`` for the fields."""
-
-    job: str
-    pid: int
-    number: int = 0
-    step: int = 0
-    is_present: bool = True
-    is_done: bool = False
-    is_stopping: bool = False
-    partners: frozenset[MemberKey] = frozenset()
 
 
 # --------------------------------------------------------------------------------------------- events

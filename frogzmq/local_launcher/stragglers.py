@@ -7,8 +7,12 @@ tell a slow rank from a slow uplink (``core.collectives.stragglers``).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from frogzmq.client.snapshot import (
+    PeerSnapshot,
+)
 
 STRAGGLER_MARGIN = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
 MIN_STRAGGLER_WAIT_S = 1.0  # a rank that delayed the others by less than this in total is ignored
@@ -24,7 +28,7 @@ class Straggler(NamedTuple):
 
 
 def local_wait_shares(
-    snapshot: Mapping[str, Any], job: str, ranks: Collection[int], world_size: int, since: float
+    snapshot: PeerSnapshot, job: str, ranks: Collection[int], world_size: int, since: float
 ) -> dict[int, float]:
     """Return the fraction of the time that the others waited for each of the local ``ranks``.
 
@@ -32,21 +36,15 @@ def local_wait_shares(
     started after ``since`` (monotonic clock) and contain all ``world_size`` ranks are considered, so that
     their rank numbers are the global ones.
     """
-    groups = [
-        group
-        for group in [*snapshot["past_groups"], *snapshot["groups"]]
-        if group["job"] == job
-        and group["size"] == world_size
-        and (group["waits"]["began_at"] or 0.0) >= since
-    ]
+    groups = [group for group in snapshot.groups_of(job, world_size) if (group.began_at or 0.0) >= since]
     if not groups:
         return {}
-    busiest = max(groups, key=lambda group: group["ops_done"])
+    busiest = max(groups, key=lambda group: group.ops_done)
     return {
-        rank: round(row["share"], 3)
-        for row in busiest["waits"]["for"]
-        for rank in row["ranks"]
-        if row["local"] and row["waited_s"] >= MIN_STRAGGLER_WAIT_S and rank in ranks
+        rank: round(wait.share, 3)
+        for wait in busiest.waits
+        for rank in wait.ranks
+        if wait.local and wait.waited_s >= MIN_STRAGGLER_WAIT_S and rank in ranks
     }
 
 

@@ -22,7 +22,6 @@ from torch import nn
 from typer.testing import CliRunner
 
 import frogzmq
-from frogzmq.cli.checkpoint import catalog
 from frogzmq.cli.checkpoint import export as checkpoint_export
 from frogzmq.cli.main import app
 from frogzmq.diloco import DiLoCo
@@ -46,7 +45,7 @@ def _on_the_trainer(
     peers: list[PeerProcess], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Iterator[None]:
     monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(peers[1].runtime_dir))
-    monkeypatch.setattr(catalog, "DISCOVERY_S", 0.0)
+    monkeypatch.setattr("frogzmq.client.snapshot.DISCOVERY_S", 0.0)
     monkeypatch.chdir(tmp_path)
     with use_context(SHORT_DISCOVERY):
         yield

@@ -5,16 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.peek_samples import full_snapshot
+from support.peek_samples import full_snapshot, parsed_snapshot
 
 from frogzmq import files
 from frogzmq.cli.doctor import checks
 
 
+def check_first(links):
+    snapshot = parsed_snapshot(peers=links)
+    return next(checks._check_link(snapshot, snapshot.links[0]))
+
+
 def test_internal_errors_are_reported_with_the_log_path() -> None:
-    snapshot = full_snapshot()
+    snapshot = parsed_snapshot()
     assert not list(checks._check_internal_errors(snapshot, Path("/run/frogzmq")))
-    snapshot["counters"]["internal_errors"] = 2
+    snapshot = parsed_snapshot(counters={"internal_errors": 2})
     (finding,) = checks._check_internal_errors(snapshot, Path("/run/frogzmq"))
     assert finding.state == "bad"
     assert "2 internal errors" in finding.message
@@ -23,9 +28,9 @@ def test_internal_errors_are_reported_with_the_log_path() -> None:
 
 def test_route_is_reported_with_its_reason_if_there_is_one() -> None:
     snapshot = full_snapshot()
-    assert next(checks._check_links(snapshot)).message == "beta is up (RTT 31ms): tcp://192.0.2.2:29650"
+    assert check_first(snapshot["peers"]).message == "beta is up (RTT 31ms): tcp://192.0.2.2:29650"
     snapshot["peers"][0] |= {"way": "direct", "why": "RTT 1.3 ms instead of 48 ms via 10.77.1.2"}
-    message = next(checks._check_links(snapshot)).message
+    message = check_first(snapshot["peers"]).message
     assert message.endswith("tcp://192.0.2.2:29650 (RTT 1.3 ms instead of 48 ms via 10.77.1.2)")
 
 
@@ -53,8 +58,6 @@ def test_doctor_suggests_forgetting_the_old_entry_of_a_reinstalled_machine() -> 
     snapshot = full_snapshot()
     new = snapshot["peers"][0]
     old = new | {"peer": "ab" * 8, "state": "down", "reason": "gone"}
-    assert "forget" not in next(checks._check_links(snapshot, [old | {"name": "gamma"}])).fix
+    assert "forget" not in check_first([old | {"name": "gamma"}, new]).fix
     new["name"] = f"beta-{new['peer'][:4]}"
-    assert next(checks._check_links(snapshot, [old])).fix.endswith(
-        f"is now {new['name']}, run `frogzmq forget beta`."
-    )
+    assert check_first([old, new]).fix.endswith(f"is now {new['name']}, run `frogzmq forget beta`.")

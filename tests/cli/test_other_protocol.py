@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 from support.launches import A, B, status
+from support.peek_samples import parsed_snapshot
 from support.peernet import identity
 from support.waiting import wait_until
 from support.workers import Cluster
@@ -60,9 +61,6 @@ class Peer(PeerTable):
     def call_bob(self, out):
         self.router.start(1, StartCall(req=1, peer=BOB.peer, service="s", body=b"", timeout_s=60), 0, out)
 
-    def status(self):
-        return {"me": ALICE.model_dump(), "peers": self.snapshot(0.0), "swarm": {}}
-
 
 def start_peer(cluster, machine, protocol):
     machine.peer = cluster.fleet.start(
@@ -95,11 +93,12 @@ def test_the_text_says_which_side_to_upgrade():
 def test_doctor_peers_and_a_waiting_job_name_the_machine(tmp_path, source, protocol):
     alice = Peer()
     alice.on_version_mismatch(source, protocol, 0.0)
-    (finding,) = checks._check_links(alice.status())
+    snapshot = parsed_snapshot(peers=alice.snapshot(0.0))
+    (finding,) = checks._check_link(snapshot, *snapshot.links)
     assert (finding.state, finding.message) == ("bad", other_protocol_text(protocol, "bob"))
     assert _describe_disconnected(alice, []) == [other_protocol_text(protocol, "bob")]
     host = KnownHostsData().entry(load_or_create(tmp_path).public, "by hand")
-    row = pairing._listing(NamedMachine(BOB.peer, "bob", host=host, status=alice.snapshot(0.0)[0]))
+    row = pairing._listing(NamedMachine(BOB.peer, "bob", host=host, status=snapshot.links[0]))
     assert (row["state"], row["other_protocol"]) == ("down", protocol)
     assert row["reason"] == other_protocol_text(protocol)
 
@@ -108,7 +107,8 @@ def test_doctor_names_a_configured_address():
     alice = PeerTable(ALICE, CoreSettings(), Random(1))
     alice.add_seed(ENDPOINT, 0.0)
     alice.on_version_mismatch(ENDPOINT, OLDER, 0.0)
-    (finding,) = checks._check_links({"peers": alice.snapshot(0.0)})
+    snapshot = parsed_snapshot(peers=alice.snapshot(0.0))
+    (finding,) = checks._check_link(snapshot, *snapshot.links)
     assert finding.message == other_protocol_text(OLDER, ENDPOINT)
 
 

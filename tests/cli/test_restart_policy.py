@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from frogzmq.client.snapshot import (
+    LocalMember,
+)
 from frogzmq.local_launcher.restarts import (
     RESTART_DELAY_S,
     Announce,
     Exited,
     Kill,
-    LocalMember,
     Observed,
     Restart,
     RestartPolicy,
@@ -41,7 +43,7 @@ class Machine:
         return [effect for effect in effects if not isinstance(effect, Announce)]
 
     def member(self, rank=0, job=JOB, partners=(), **fields):
-        self.local.append(LocalMember(job, self.pids[rank], partners=frozenset(partners), **fields))
+        self.local.append(LocalMember(job=job, pid=self.pids[rank], partners=frozenset(partners), **fields))
 
     def observe(self, *alive, job=JOB, after_s=RESTART_DELAY_S):
         self.now += after_s

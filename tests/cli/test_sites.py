@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from support.peek_samples import complete_snapshot, parsed_snapshot
+
 from frogzmq.cli.doctor import checks
 from frogzmq.cli.monitor.fabric import FabricState
 from frogzmq.wire.reports import MachineLoad
@@ -22,7 +24,8 @@ def findings(monkeypatch, neighbors, settings):
         }
         state.apply("machine", {"peer": name, "name": name, "local": name == "a", "report": report})
     monkeypatch.setattr(checks, "read_state_once", lambda directory: state)
-    snapshot = {"me": {"site": settings.get("a", "")}, "peers": [{"state": "up"}] * (len(neighbors) - 1)}
+    me = complete_snapshot()["me"] | {"site": settings.get("a", "")}
+    snapshot = parsed_snapshot(me=me, peers=[{"state": "up"}] * (len(neighbors) - 1))
     return [finding.message for finding in checks._check_sites(snapshot, None)]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.peek_samples import full_snapshot
+from support.peek_samples import full_snapshot, parsed_snapshot
 
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
 
@@ -32,7 +32,7 @@ def test_launcher_reports_only_its_own_ranks_and_job() -> None:
     snapshot = full_snapshot() | {"past_groups": []}
 
     def shares(job: str = "run-7", world: int = 4, since: float = 5.0) -> dict[int, float]:
-        return local_wait_shares(snapshot, job, range(2), world, since)
+        return local_wait_shares(parsed_snapshot(**snapshot), job, range(2), world, since)
 
     assert shares() == {1: 0.71}  # rank 0 caused a negligible wait, and ranks 2 and 3 are remote
     assert shares("run-8") == shares(world=2) == {}

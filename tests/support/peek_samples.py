@@ -4,6 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
+from frogzmq.client.snapshot import (
+    PeerSnapshot,
+)
+
+
+def complete_snapshot(**changes: Any) -> dict[str, Any]:
+    """Return the sample with ``changes``, and with the keys that only ``PeerSnapshot`` requires."""
+    fabric = {"port": 29650, "bulk_port": 0, "encrypted": True, "allowed_keys": 0}
+    return full_snapshot() | {"fabric": fabric, "former_names": [], "jobs": [], "past_groups": []} | changes
+
+
+def parsed_snapshot(**changes: Any) -> PeerSnapshot:
+    return PeerSnapshot.parse(complete_snapshot(**changes))
+
 
 def full_snapshot() -> dict[str, Any]:
     """Return the snapshot of peer alpha, with one machine up, one down, and two operations in flight."""

@@ -15,6 +15,7 @@ import pytest
 import torch.distributed as dist
 from support.loops import BATCH, ROWS, Trainer, check_finished, global_batches
 from support.memory_session import MemorySession
+from support.peek_samples import complete_snapshot
 from support.waiting import HOUR_S
 
 from frogzmq.keys.invitations import read_invitation
@@ -117,7 +118,7 @@ def test_slurms_counts_are_read_for_this_node():
 
 def meet(env, name, peer="a", log=None):
     who = Identity(peer=peer * 16, instance="1", name=peer, endpoints=[])
-    client = SimpleNamespace(welcome=SimpleNamespace(who=who), peek=lambda: {"fabric": {"allowed_keys": 0}})
+    client = SimpleNamespace(welcome=SimpleNamespace(who=who), peek=complete_snapshot)
     with mock.patch.dict(os.environ, env, clear=True):
         return Launch(name, HOUR_S).meet(client, pytest.fail if log is None else log.append)
 

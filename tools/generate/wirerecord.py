@@ -38,6 +38,7 @@ RECORD = ROOT / "tests" / "wire" / "record.txt"
 
 # Their models are settings and files that stay on one machine, or belong to the testbed.
 NOT_MESSAGES = (
+    "client.snapshot",  # reads "the peer's status", which is recorded below
     "config",
     "fleet.*",
     "keys.known_hosts",

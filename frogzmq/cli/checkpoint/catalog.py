@@ -11,14 +11,13 @@ from pathlib import Path
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.client.jobs import derive_job_name
-from frogzmq.client.machines import report_other_protocols
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.client.peer_query import read_snapshot
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.teams import DISCOVERY_S
 from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes, list_some
@@ -66,18 +65,11 @@ class CheckpointCatalog:
         with Store.of_peer(runtime) as store:
             forget_deleted(store)
         client.refresh()
-        self._wait_for_gossip(locate_runtime_dir(explicit=runtime)[0])
+        # Wait even if a checkpoint is known already, because the other machines may have a newer one.
+        if wait_s := read_snapshot(locate_runtime_dir(explicit=runtime)[0]).discovery_left_s:
+            print("This machine's peer has just started. Waiting for the other machines.", file=sys.stderr)
+            time.sleep(wait_s)
         self.is_partial = report_other_protocols(runtime)
-
-    def _wait_for_gossip(self, directory: Path) -> None:
-        """Wait for the other machines, even if a checkpoint is known already: they may have a newer one."""
-        with PeerQuery(directory) as query:
-            snapshot = query.snapshot()
-        deadline = time.monotonic() + DISCOVERY_S - snapshot["uptime_s"]
-        if not snapshot["peers"] or time.monotonic() >= deadline:
-            return
-        print("This machine's peer has just started. Waiting for the other machines.", file=sys.stderr)
-        time.sleep(max(0.0, deadline - time.monotonic()))
 
     def runs(self) -> list[Run]:
         """Return all runs, beginning with the one that saved a checkpoint last."""

@@ -1,8 +1,4 @@
-"""``frogzmq doctor``: diagnoses this machine or the connection to another one, and suggests fixes.
-
-A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapshot``). Its ``peers`` list has a
-*row* for each other machine, which describes the link (the connections) to that machine.
-"""
+"""``frogzmq doctor``: diagnoses this machine or the connection to another one, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -19,12 +15,16 @@ from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
 from frogzmq.cli.doctor import system_checks
 from frogzmq.cli.doctor.system_checks import Finding
 from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
-from frogzmq.cli.monitor.details import INTERNAL_ERRORS, peer_names
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.pairing import locate_peer_files
 from frogzmq.client.machines import NamedMachine, find_machine, list_machines
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.client.peer_query import PeerQuery, read_snapshot
+from frogzmq.client.snapshot import (
+    BulkPort,
+    MachineStatus,
+    PeerSnapshot,
+)
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
@@ -39,6 +39,8 @@ from frogzmq.store import space
 from frogzmq.text import format_bytes, format_duration, plural
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.reports import printable
 
 MIN_DISK_BYTES = 16 << 20  # less free disk space is reported
 # Test data for detecting an MTU (maximum packet size) problem. It is large enough to need full-size packets,
@@ -82,8 +84,7 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
         yield Finding("bad", OTHER_PROTOCOL_TEXT)
     failure = last_failure.read(state_dir(directory))
     try:
-        with PeerQuery(directory) as peer:
-            snapshot = peer.snapshot()
+        snapshot = read_snapshot(directory)
     except NoPeerRunning:
         yield from _explain_missing_peer(directory, failure)
         yield from _check_configured_ports()
@@ -94,10 +95,11 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     if failure is not None and time.time() - failure.at < RECENT_FAILURE_S:
         yield Finding("note", f"An earlier peer {failure}")
     yield from _check_running_peer(snapshot)
-    ports = [snapshot["fabric"]["port"], snapshot["fabric"].get("bulk_port")]
+    ports = [snapshot.listener.port, snapshot.listener.bulk_port]
     yield from system_checks.check_inbound_connections([port for port in ports if port])
     yield from _check_internal_errors(snapshot, directory)
-    yield from _check_links(snapshot)
+    for link in snapshot.links:
+        yield from _check_link(snapshot, link)
     yield from _check_sites(snapshot, directory)
 
 
@@ -198,84 +200,78 @@ def _check_disks(runtime: Path | None) -> Iterator[Finding]:
             yield Finding("ok", f"The disk {disk.mount} has {free_text}.")
 
 
-def _check_running_peer(snapshot: dict[str, Any]) -> Iterator[Finding]:
+def _check_running_peer(snapshot: PeerSnapshot) -> Iterator[Finding]:
     """Report the running peer's addresses, port and encryption mode."""
-    me = snapshot["me"]
-    fabric = snapshot["fabric"]
-    yield Finding("ok", f"Peer {me['name']} ({me['peer']}) is running with pid {snapshot['process']['pid']}.")
-    if me["endpoints"]:
-        yield Finding("ok", f"Other machines can connect to it at {', '.join(me['endpoints'])}.")
+    me = snapshot.me
+    listener = snapshot.listener
+    yield Finding("ok", f"Peer {me.name} ({me.peer}) is running with pid {snapshot.pid}.")
+    if me.endpoints:
+        yield Finding("ok", f"Other machines can connect to it at {', '.join(me.endpoints)}.")
     else:
         text = "The peer has no address that other machines can connect to. It can only connect to them."
         yield Finding(
             "note", text, "To accept inbound connections, set `bind` and `advertise` in its settings."
         )
-    if fabric["port"] != DEFAULT_PORT:
+    if listener.port != DEFAULT_PORT:
         yield Finding(
             "note",
-            f"The peer listens on port {fabric['port']} instead of the default port {DEFAULT_PORT}.",
+            f"The peer listens on port {listener.port} instead of the default port {DEFAULT_PORT}.",
             "If other machines need to connect to it, make sure that its settings fix `port`, and open that "
             "port in your firewalls.",
         )
-    if not fabric["encrypted"]:
+    if not listener.encrypted:
         text = "Encryption is off. Anyone who can reach the peer's port can read and modify its traffic."
         yield Finding(
             "bad", text, "Remove `encryption` from its settings, unless you alone have access to the network."
         )
-    if me["clear"]:  # whether the peer sends and accepts plaintext chunks
+    if me.clear:  # whether the peer sends and accepts plaintext chunks
         yield Finding(
             "note",
             "`encryption` is 'control', so tensors are sent in plaintext between machines on the local "
-            f"network that have the same setting. This machine receives them on port {fabric['bulk_port']}.",
+            f"network that have the same setting. This machine receives them on port {listener.bulk_port}.",
             "Remove `encryption` from its settings if others on that network must not read the tensors.",
         )
 
 
-def _check_internal_errors(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
-    count = snapshot.get("counters", {}).get(INTERNAL_ERRORS)
-    if count:
-        errors = plural(count, "internal error")
+def _check_internal_errors(snapshot: PeerSnapshot, directory: Path) -> Iterator[Finding]:
+    if snapshot.internal_errors:
+        errors = plural(snapshot.internal_errors, "internal error")
         text = f"The peer has had {errors}. Each ended only the affected group, job or process."
         search = system.advice().search_log.format(text="internal error", path=directory / "peer.log")
         yield Finding("bad", text, f"Please report this bug with the output of: {search}")
 
 
-def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
-    """Report the connection to each machine in ``rows``, which defaults to all peers in the snapshot."""
-    for row in rows or snapshot["peers"]:
-        name = row.get("name") or row.get("endpoint")
-        if row["state"] in ("up", "slow"):
-            route = describe_route_with_reason(row, peer_names(snapshot))
-            yield Finding(
-                "ok", f"{name} is {row['state']} (RTT {format_duration(row.get('rtt_s'))}): {route}"
-            )
-            if row.get("bulk"):
-                yield from _check_bulk_port(str(name), **row["bulk"])
-            if describe_skew(row):
-                fix = f"Synchronize the clocks of both machines with `{system.advice().synchronize_clock}`."
-                yield Finding("note", f"{name}: {describe_skew(row)}.", fix)
-        elif row.get("other_protocol") is not None:
-            yield Finding("bad", other_protocol_text(row["other_protocol"], str(name)))
-        elif row["state"] not in ("self", "known"):  # these two are not connection failures
-            tried = "; ".join(
-                f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()
-            )
-            reason = row.get("reason") or tried or "no connection has been attempted yet"
-            reason = spell_out_routes(reason, peer_names(snapshot))
-            fixes = suggest_fix(tried), _reinstall_advice(row, snapshot)
-            yield Finding("bad", f"{name} is {row['state']}: {reason}", " ".join(filter(None, fixes)))
+def _check_link(snapshot: PeerSnapshot, link: MachineStatus) -> Iterator[Finding]:
+    """Report the connection to one machine."""
+    name = link.name or link.endpoint or ""
+    names = {str(other.peer): printable(other.name) for other in snapshot.links if other.name}
+    if link.has_open_link:
+        route = describe_route_with_reason(link.model_dump(), names)
+        yield Finding("ok", f"{name} is {link.state} (RTT {format_duration(link.rtt_s)}): {route}")
+        if link.bulk and link.bulk.at:
+            yield _check_bulk_port(name, link.bulk)
+        if skew := describe_skew(link.model_dump()):
+            fix = f"Synchronize the clocks of both machines with `{system.advice().synchronize_clock}`."
+            yield Finding("note", f"{name}: {skew}.", fix)
+    elif link.other_protocol is not None:
+        yield Finding("bad", other_protocol_text(link.other_protocol, name))
+    elif link.state not in ("self", "known"):  # these two are not connection failures
+        tried = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in link.tried.items())
+        reason = spell_out_routes(link.reason or tried or "no connection has been attempted yet", names)
+        fixes = suggest_fix(tried), _reinstall_advice(link, snapshot)
+        yield Finding("bad", f"{name} is {link.state}: {reason}", " ".join(filter(None, fixes)))
 
 
-def _check_sites(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
+def _check_sites(snapshot: PeerSnapshot, directory: Path) -> Iterator[Finding]:
     """Report which machines share an uplink. That matters only with three or more machines."""
-    if sum(row["state"] == "up" for row in snapshot["peers"]) < 2:
+    if sum(link.state == "up" for link in snapshot.links) < 2:
         return
     machines = read_state_once(directory).overview()["machines"]
     sites = machines_by_site(machines)
     if sites:
         text = f"Sites (machines that share a fast network and one uplink): {describe_sites(sites)}."
         yield Finding("ok", f"{text} To override this, set `site` on each machine of a site.")
-    own_site = snapshot["me"].get("site")
+    own_site = snapshot.me.site
     if len(sites.get(own_site, ())) == 1:
         fix = "If other machines share this machine's uplink, give them the same setting."
         yield Finding("note", f'No other connected machine has `site = "{own_site}"`.', fix)
@@ -284,44 +280,35 @@ def _check_sites(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]
         yield Finding("note", f"The site of {', '.join(unknown)} has not been measured yet.")
 
 
-def _reinstall_advice(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
+def _reinstall_advice(link: MachineStatus, snapshot: PeerSnapshot) -> str:
     """Return advice for an unreachable machine that was probably reinstalled, or an empty string.
 
     A reinstalled machine has a new key, so its old entry has the same name as a running machine.
     """
-    if not row.get("peer"):
+    if not link.peer:
         return ""
-    name = base_name(row["name"], row["peer"])
-    running = [other for other in snapshot["peers"] if other["state"] == "up"]
-    for other in (*running, snapshot["me"]):
-        if base_name(other["name"], other["peer"]) == name:
-            return f"If it was reinstalled and is now {other['name']}, run `frogzmq forget {row['name']}`."
+    name = base_name(link.name, link.peer)
+    running: list[MachineStatus | Identity] = [other for other in snapshot.links if other.state == "up"]
+    for other in (*running, snapshot.me):
+        if base_name(other.name, other.peer) == name:
+            return f"If it was reinstalled and is now {other.name}, run `frogzmq forget {link.name}`."
     return ""
 
 
-def _check_bulk_port(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
-    """Check the bulk port, a second port on which a machine on the same local network receives large chunks.
-
-    The parameters after ``name`` are the keys of the snapshot's ``bulk`` row. ``at`` is the port's endpoint
-    (empty if there is none to use), and ``clear`` means plaintext. ``why`` is empty while chunks use the
-    port, and gives the reason while they do not. ``failed`` is whether that reason is a failure.
-    """
-    if not at:
-        return
-    host, _, port = at.removeprefix("tcp://").rpartition(":")
+def _check_bulk_port(name: str, bulk: BulkPort) -> Finding:
+    host, _, port = bulk.at.removeprefix("tcp://").rpartition(":")
     problem = f"Sending tensors to {name} uses more CPU than necessary"
     try:
         socket.create_connection((host.strip("[]"), int(port)), MAX_RTT_S).close()
     except OSError as error:
         fix = f"Open that port on {name}, or choose another with `bulk_port` in its settings."
-        yield Finding("note", f"{problem}: its bulk port {at} is unreachable ({error}).", fix)
-        return
-    if failed:
+        return Finding("note", f"{problem}: its bulk port {bulk.at} is unreachable ({error}).", fix)
+    if bulk.failed:
         fix = f"If this persists, set `bulk_port` on {name} to a port that no other peer at its address uses."
-        yield Finding("note", f"{problem}: {why}", fix)
-        return
-    protection = "in plaintext" if clear else "encrypted"
-    yield Finding("ok", f"Tensors for {name} are sent {protection} to {at}" + (f" ({why})." if why else "."))
+        return Finding("note", f"{problem}: {bulk.why}", fix)
+    protection = "in plaintext" if bulk.clear else "encrypted"
+    reason = f" ({bulk.why})" if bulk.why else ""
+    return Finding("ok", f"Tensors for {name} are sent {protection} to {bulk.at}{reason}.")
 
 
 def suggest_fix(text: str) -> str:
@@ -354,34 +341,36 @@ def suggest_fix(text: str) -> str:
 def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
     """Test the connection to the machine named ``other``: versions, routes, large messages and bandwidth."""
     with PeerQuery(locate_peer_files(runtime)[0], QUERY_TIMEOUT_S) as peer:
-        snapshot = peer.snapshot()
-        machine = find_machine(list_machines(locate_peer_files(runtime)[1].read().machines, snapshot), other)
+        snapshot = PeerSnapshot.parse(peer.snapshot())
+        machine = find_machine(list_machines(peer.directory, snapshot), other)
         if machine.is_local:
             yield from check_local_machine(runtime)
             return
-        if machine.status.get("state") == "alive":  # it is in the cluster, but this peer has no link to it
+        if machine.status.state == "alive":  # it is in the cluster, but this peer has no link to it
             read_state_once(peer.directory)  # requesting the machines' status reports opens one
-        row = next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
-        me = snapshot["me"]
-        if row is None or (machine.host and machine.host.blocked):
+        link = PeerSnapshot.parse(peer.snapshot()).link_to(machine.peer)
+        me = snapshot.me
+        if link is None or (machine.host and machine.host.blocked):
             yield _explain_missing_link(machine)
             return
-        yield from _check_links(snapshot, [row])
-        if row["state"] not in ("up", "slow"):
+        yield from _check_link(snapshot, link)
+        if not link.has_open_link:
             return
-        yield _compare_versions(me, row)
-        report = peer.examine(row["peer"], MTU_PROBE_BYTES)
+        yield _compare_versions(me, link)
+        report = peer.examine(link.peer, MTU_PROBE_BYTES)
         # The report's keys are "there" for the direction to the other machine, and "back" for the return.
-        yield from _check_routes(me["name"], row, report)
+        yield from _check_routes(me.name, link, report)
         echo_complete = int((report.get("back") or {}).get("bytes") or 0) >= MTU_PROBE_BYTES
         if not (report.get("there") and echo_complete):
-            yield _mtu_finding(f"from {row['name']}" if report.get("there") else f"to {row['name']}")
+            yield _mtu_finding(f"from {link.name}" if report.get("there") else f"to {link.name}")
             return
         yield Finding("ok", f"Large messages ({format_bytes(MTU_PROBE_BYTES)}) arrive in both directions.")
-        if (row.get("rtt_s") or 0) < MAX_RTT_S:
-            bulk = row.get("bulk", {"why": "there is no bulk port"})
-            connections = "the connections that carry tensors" if bulk["why"] else "the control connections"
-            yield _bandwidth_finding(peer.examine(row["peer"], limits.FILLER_BYTES), connections)
+        if (link.rtt_s or 0) < MAX_RTT_S:
+            uses_bulk_port = link.bulk is not None and not link.bulk.why
+            connections = (
+                "the control connections" if uses_bulk_port else "the connections that carry tensors"
+            )
+            yield _bandwidth_finding(peer.examine(link.peer, limits.FILLER_BYTES), connections)
 
 
 def _explain_missing_link(machine: NamedMachine) -> Finding:
@@ -393,10 +382,10 @@ def _explain_missing_link(machine: NamedMachine) -> Finding:
     return Finding("bad", f"{machine} is not connected.", fix)
 
 
-def _compare_versions(me: dict[str, Any], row: dict[str, Any]) -> Finding:
-    here = f"{me['version']} (Python {me['python']})"
-    there = f"{row['version']} (Python {row['python']})"
-    if me["version"] != row["version"]:
+def _compare_versions(me: Identity, link: MachineStatus) -> Finding:
+    here = f"{me.version} (Python {me.python})"
+    there = f"{link.version} (Python {link.python})"
+    if me.version != link.version:
         fix = "Install the same version of frogzmq on all machines."
         return Finding("note", f"The frogzmq versions differ: {here} here, {there} there.", fix)
     if here == there:
@@ -404,12 +393,12 @@ def _compare_versions(me: dict[str, Any], row: dict[str, Any]) -> Finding:
     return Finding("ok", f"This machine runs frogzmq {here}, and the other one runs {there}.")
 
 
-def _check_routes(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
+def _check_routes(name: str, link: MachineStatus, report: dict[str, Any]) -> Iterator[Finding]:
     """Report for each direction whether the sender could connect directly. ``name`` is this machine.
 
     A route's ``way`` is its type. ``called`` means that it uses a connection that the destination opened.
     """
-    directions = [(name, row["name"], row), (row["name"], name, report.get("there") or {})]
+    directions = [(name, link.name, link.model_dump()), (link.name, name, report.get("there") or {})]
     for source, destination, route in directions:
         if route.get("way") == "direct":
             yield Finding("ok", f"{source} -> {destination}: direct connection to {route.get('endpoint')}")

@@ -91,7 +91,7 @@ class Lenient(dict[str, Any]):
 def render(snapshot: Row) -> RenderableType:
     """Render the details view of ``frogzmq peek``: the peer, its groups, jobs, connections and counters."""
     snapshot = Lenient.of(snapshot)
-    names = peer_names(snapshot)
+    names = _peer_names(snapshot)
     groups = snapshot["groups"]
     blocks = [_peer_panel(snapshot)]
     for group in list(groups)[:MAX_GROUPS]:
@@ -146,9 +146,8 @@ def _team(job: str, members: list[Row]) -> Iterator[Text]:
         yield Text(f"  {row['machine']} (pid {row['pid']}) {status}", "dim" if row in departed else "")
 
 
-def peer_names(snapshot: Row) -> dict[str, str]:
+def _peer_names(snapshot: Row) -> dict[str, str]:
     """Return the display name of every peer in the snapshot, by peer id."""
-    snapshot = Lenient.of(snapshot)
     rows = [snapshot["me"], *snapshot["peers"]]
     for group in [*snapshot["past_groups"], *snapshot["groups"]]:
         rows += group["hosts"]

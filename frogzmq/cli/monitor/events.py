@@ -11,14 +11,14 @@ from typing import Any
 
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import event_line
-from frogzmq.client.machines import NamedMachine, find_machine, list_machines, report_other_protocols
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.cli.pairing import report_other_protocols
+from frogzmq.client.machines import NamedMachine, find_machine, list_machines
+from frogzmq.client.peer_query import PeerQuery, read_snapshot
 from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import state_dir
 from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.errors import ConfigError
 from frogzmq.files import describe_os_error
-from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.wire.reports import LogEntry, printable
 
 POLL_INTERVAL_S = 0.3
@@ -87,7 +87,7 @@ def _poll_cluster(directory: Path, name: str) -> Generator[set[LogEntry], None, 
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
         rows = {row["peer"]: row for row in feed.read_until_complete().overview()["machines"]}
         local_entries = _read_entries(state_dir(directory))
-        machines = list_machines(KnownHosts(state_dir(directory)).read().machines, peer.snapshot())
+        machines = list_machines(directory, read_snapshot(directory))
         local = next(machine for machine in machines if machine.is_local)
         local.other_names += {entry.machine for entry in local_entries}
         selected = find_machine(machines, name) if name else None

@@ -8,12 +8,11 @@ from pathlib import Path
 
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.client.machines import NamedMachine, find_machine, list_machines
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.client.peer_query import read_snapshot
 from frogzmq.config import state_dir
 from frogzmq.core.connections.authorization import Source
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import load_or_create
-from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.wire.reports import printable
@@ -28,16 +27,17 @@ def open_cluster(runtime: Path | None, *, persistent: bool = False) -> Iterator[
         keys = load_or_create(state_dir(calls.directory))
 
         def current_machines() -> tuple[list[Machine], float]:
-            known, uptime_s = _read_machines(calls.directory)
+            snapshot = read_snapshot(calls.directory)
+            known = list_machines(calls.directory, snapshot)
             machines = [_as_machine(machine, keys.public) for machine in known if _is_addressable(machine)]
-            return sorted(machines, key=lambda machine: machine.name), uptime_s
+            return sorted(machines, key=lambda machine: machine.name), snapshot.uptime_s
 
         yield Cluster(calls, keys, current_machines)
 
 
 def find_machines(cluster: Cluster, text: str) -> list[Machine]:
     """Return the machines in a comma-separated list of names."""
-    known = _read_machines(cluster.calls.directory)[0]
+    known = list_machines(cluster.calls.directory, read_snapshot(cluster.calls.directory))
     names = [name.strip() for name in text.split(",") if name.strip()]
     if not names:
         raise ConfigError("--on needs `all`, or the names of machines such as a,b. See `frogzmq peers`.")
@@ -52,22 +52,16 @@ def find_machines(cluster: Cluster, text: str) -> list[Machine]:
     return list(dict.fromkeys(machines))
 
 
-def _read_machines(directory: Path) -> tuple[list[NamedMachine], float]:
-    with PeerQuery(directory) as peer:
-        snapshot = peer.snapshot()
-    return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), snapshot["uptime_s"]
-
-
 def _is_addressable(machine: NamedMachine) -> bool:
     """Return whether a machine may receive jobs. Guests must not see a job's code and variables."""
     if machine.is_local:
         return True
     if machine.host is not None:
         return machine.host.trusted
-    return bool(machine.key) and machine.authorized_by not in (Source.INVITATION, Source.LAUNCHER)
+    return bool(machine.key) and machine.status.authorized_by not in (Source.INVITATION, Source.LAUNCHER)
 
 
 def _as_machine(machine: NamedMachine, own_key: str) -> Machine:
-    is_connected = machine.is_local or machine.status.get("state") in _ANSWERING_STATES
+    is_connected = machine.is_local or machine.status.state in _ANSWERING_STATES
     key = own_key if machine.is_local else machine.key
     return Machine(key, printable(machine.name), machine.is_local, is_connected, bool(machine.mismatch))

@@ -6,23 +6,22 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
 
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
+from frogzmq.client.snapshot import (
+    PeerSnapshot,
+)
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import (
-    Sweep,
-)
+from frogzmq.remote.launcher.listing import Sweep
 from frogzmq.text import list_some
 from frogzmq.types import PeerId
+from frogzmq.wire.messages.jobs import ParticipantState
 from frogzmq.wire.messages.stopping import MemberLeftNotice, StoppingMember
 from frogzmq.wire.reports import printable
 
-# A peer that has run for less than this may not have received the other machines' job records yet.
-DISCOVERY_S = 8.0
 RESEND_INTERVAL_S = 0.25
 DEPARTURE_GRACE_S = 1.0  # how long a member's departure notice may lag behind its job record
 
@@ -42,8 +41,8 @@ def find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Swe
         job = find_on_workers()
         if job is not None and job.is_active:
             raise TeamNotFound(f"Job {name!r} runs on workers.")
-        snapshot = client.peek()
-        teams = _jobs_in_state(snapshot, ("member",))
+        snapshot = PeerSnapshot.parse(client.peek())
+        teams = {job.name for job in snapshot.jobs if job.pids(ParticipantState.MEMBER)}
         for team in team_names:
             if team in teams:
                 return team
@@ -51,10 +50,12 @@ def find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Swe
         matches = [team for team in teams if re.fullmatch(rf"team {re.escape(names[2])}-[0-9a-f]{{6}}", team)]
         if len(matches) == 1:
             return matches[0]
-        if snapshot["uptime_s"] >= DISCOVERY_S or not snapshot["peers"]:
+        if not snapshot.discovery_left_s:
             break
         time.sleep(RESEND_INTERVAL_S)
-    others = _jobs_in_state(snapshot, ("waiting", "running")) | {group["job"] for group in snapshot["groups"]}
+    active = ParticipantState.WAITING, ParticipantState.RUNNING
+    others = {job.name for job in snapshot.jobs if job.pids(*active)}
+    others |= {group.job for group in snapshot.groups}
     others -= {"", "none", *teams}
     if others & {*names, *(derive_job_name("torchrun", variant) for variant in names)}:
         raise TeamNotFound(
@@ -63,14 +64,9 @@ def find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Swe
         )
     known = [*map(repr, sorted(teams)), *(f"{job!r} (not a Team)" for job in sorted(others))]
     text = f"Running jobs: {list_some(known)}." if known else "No job is running on any reachable machine."
-    if not any(row["state"] in ("up", "slow") for row in snapshot["peers"]):
+    if not any(link.has_open_link for link in snapshot.links):
         text += " This machine is not connected to any other. Check `frogzmq peers`."
     raise TeamNotFound(f"No job named {name!r} was found. {text}")
-
-
-def _jobs_in_state(snapshot: dict[str, Any], states: tuple[str, ...]) -> set[str]:
-    """Return the jobs that have a participant in one of ``states`` on any machine."""
-    return {row["job"] for row in snapshot["jobs"] if any(one["state"] in states for one in row["parties"])}
 
 
 class TeamStopper:

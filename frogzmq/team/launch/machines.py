@@ -8,6 +8,9 @@ from dataclasses import dataclass
 
 from frogzmq.backend.lone_ranks import launcher_environment
 from frogzmq.client.client import Client
+from frogzmq.client.snapshot import (
+    PeerSnapshot,
+)
 from frogzmq.errors import ConfigError
 from frogzmq.keys.enrollment import is_enrolling
 from frogzmq.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
@@ -93,7 +96,7 @@ def _enroll_in_slurm_job(task: SlurmTask, name: TeamName, log: LogFunction) -> l
 def _warn_about_ray_nodes(client: Client, log: LogFunction) -> None:
     # Plain Ray tasks have no store, and nothing says how many of them belong to the team.
     ray = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized() or client.peek()["fabric"]["allowed_keys"]:
+    if ray is None or not ray.is_initialized() or PeerSnapshot.parse(client.peek()).listener.allowed_keys:
         return
     nodes = sum(bool(node["Alive"]) for node in ray.nodes())
     if nodes > 1:
