@@ -41,12 +41,10 @@ from frogzmq.remote.worker.settings import (
 )
 from frogzmq.runtime.directories import is_listening
 from frogzmq.text import format_bytes
-from frogzmq.types import PeerId
 from frogzmq.wire.launch import CleanRequest, Done, JobState, WorkerStatus
 from frogzmq.wire.reports import printable
 
 if TYPE_CHECKING:
-    from frogzmq.remote.worker.poll_thread import Machine
     from frogzmq.remote.worker.usage import Usage
 
 STATUS_TIMEOUT_S = 10.0
@@ -96,7 +94,7 @@ def worker(
             advice = "No other machine is allowed yet. To allow one, run `frogzmq worker allow NAME`."
         print(advice, flush=True)
         with RemoteCalls(directory, persistent=True) as calls:
-            WorkerProcess(calls, dict(environment()), _other_machines).run()
+            WorkerProcess(calls, dict(environment())).run()
 
 
 @app.command()
@@ -142,8 +140,7 @@ def set_hours(
     runtime: RuntimeDir = None,
 ) -> None:
     """Set the times of day at which jobs may run. At other times, the worker is paused."""
-    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
-        settings.hours = parse_hours(hours)
+    settings = configure(_directory(ctx, runtime), [], hours)
     print(f"The worker's hours are {settings.hours}." if settings.hours else "Jobs may run at any time.")
 
 
@@ -302,7 +299,7 @@ def serve_under_service_manager(directory: Path) -> None:
     from frogzmq.remote.worker.main import WorkerProcess
 
     with exclusive(state_dir(directory)), RemoteCalls(directory, persistent=True) as calls:
-        WorkerProcess(calls, dict(environment()), _other_machines, starts_peer=False).run()
+        WorkerProcess(calls, dict(environment()), starts_peer=False).run()
 
 
 # The upgrades of other releases import this function, so its module and name must not change.
@@ -317,16 +314,6 @@ def query_status(directory: Path) -> WorkerStatus | None:
 
 def _directory(ctx: typer.Context, runtime: Path | None) -> Path:
     return locate_runtime_dir(explicit=runtime or ctx.obj)[0]
-
-
-def _other_machines(directory: Path) -> dict[PeerId, Machine]:
-    from frogzmq.remote.worker.poll_thread import Machine
-
-    return {
-        machine.peer: Machine(machine.key, machine.name, machine.connected)
-        for machine in read_machines(directory)[0]
-        if not machine.is_local
-    }
 
 
 def _print(text: str) -> None:

@@ -23,12 +23,11 @@ from frogzmq.remote.worker import lifecycle
 from frogzmq.remote.worker.build import Build
 from frogzmq.remote.worker.job import JobContext
 from frogzmq.remote.worker.lifecycle import Phase
-from frogzmq.remote.worker.poll_thread import Machine, PollThread
+from frogzmq.remote.worker.poll_thread import PollThread
 from frogzmq.remote.worker.service import Worker
 from frogzmq.remote.worker.settings import Policy, WorkerSettings, describe_allowed, worker_dir
 from frogzmq.remote.worker.workspace import Resources
 from frogzmq.runtime.directories import is_listening
-from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
 
 logger = logging.getLogger(__name__)
@@ -47,18 +46,10 @@ class WorkerProcess:
 
     Args:
         calls: The connection to the peer.
-        list_machines: Returns the other machines that the peer in a runtime directory knows.
         starts_peer: Whether to start a peer if the lost one does not return.
     """
 
-    def __init__(
-        self,
-        calls: RemoteCalls,
-        env: Mapping[str, str],
-        list_machines: Callable[[Path], Mapping[PeerId, Machine]],
-        *,
-        starts_peer: bool = True,
-    ) -> None:
+    def __init__(self, calls: RemoteCalls, env: Mapping[str, str], *, starts_peer: bool = True) -> None:
         self._starts_peer = starts_peer
         self._calls = calls
         self._env = env
@@ -79,9 +70,7 @@ class WorkerProcess:
             self._resources, self._changed, self._tasks.put, self._announce, self._ask_now.set
         )
         self._worker = Worker(directory, keys, self._policy, context)
-        self._poll_thread = PollThread(
-            self._worker, self._ask_now, lambda: list_machines(self._calls.directory)
-        )
+        self._poll_thread = PollThread(self._worker, self._ask_now, lambda: self._calls.directory)
 
     def _copy_build(self, root: Path) -> Path | None:
         try:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
+from pathlib import Path
 
+from frogzmq.client.machines import read_machines
 from frogzmq.errors import FrogError, ServiceUnavailable
 from frogzmq.remote.channel import WorkerChannel
 from frogzmq.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, PollSchedule
@@ -22,12 +23,6 @@ logger = logging.getLogger(__name__)
 REQUEST_TIMEOUT_S = 4.0
 
 
-class Machine(NamedTuple):
-    key: str
-    name: str
-    connected: bool
-
-
 class PollThread:
     """Polls regularly until ``close`` is called, and at once when ``wakeup`` is set.
 
@@ -35,14 +30,12 @@ class PollThread:
         channel: None while the worker is not connected to its peer.
     """
 
-    def __init__(
-        self, worker: Worker, wakeup: threading.Event, list_machines: Callable[[], Mapping[PeerId, Machine]]
-    ) -> None:
+    def __init__(self, worker: Worker, wakeup: threading.Event, runtime_dir: Callable[[], Path]) -> None:
         self.channel: WorkerChannel | None = None
         self._worker = worker
         self._poller = Poller(worker)
         self._wakeup = wakeup
-        self._list_machines = list_machines
+        self._runtime_dir = runtime_dir
         self._schedule = PollSchedule()
         self._closed = False
         self._pool = ThreadPoolExecutor(MAX_POLLED, "frogzmq-poll")
@@ -67,7 +60,8 @@ class PollThread:
 
     def _poll(self, channel: WorkerChannel) -> None:
         asked_at = time.monotonic()
-        machines = self._list_machines()
+        known = read_machines(self._runtime_dir())[0]
+        machines = {machine.peer: machine for machine in known if not machine.is_local}
         connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]
         needed = self._poller.begin({peer: machine.name for peer, machine in machines.items()})
         with self._worker.context.changed:
