@@ -60,9 +60,8 @@ def add(
     """
     from frogzmq.fleet.add import add as add_machines
 
-    _print_results(
-        add_machines(runtime, targets, python, allow or [], hours, timeout, print_progress, now=now)
-    )
+    machines = add_machines(runtime, targets, python, allow or [], hours, timeout, print_progress, now=now)
+    _print_results(machines)
 
 
 def upgrade(

@@ -19,9 +19,7 @@ from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
 from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
 from frogzmq.client.peer_query import ensure_persistent_peer, read_snapshot
-from frogzmq.client.snapshot import (
-    MachineStatus,
-)
+from frogzmq.client.snapshot import MachineStatus
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.core.connections.authorization import Source

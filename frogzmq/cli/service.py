@@ -14,14 +14,7 @@ from frogzmq.cli import worker as worker_commands
 from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app
 from frogzmq.compat import module_command
-from frogzmq.config import (
-    SOCKET_NAME,
-    environment,
-    load_config,
-    locate_runtime_dir,
-    runtime_dir,
-    state_dir,
-)
+from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import describe_os_error, expand_path, write_atomic
 from frogzmq.fleet import systemd

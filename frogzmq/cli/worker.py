@@ -11,12 +11,7 @@ import typer
 
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.machines import (
-    NamedMachine,
-    find_allowable,
-    find_machine,
-    read_machines,
-)
+from frogzmq.client.machines import NamedMachine, find_allowable, find_machine, read_machines
 from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
 from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch

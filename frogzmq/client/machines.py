@@ -7,10 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from frogzmq.client.peer_query import read_snapshot
-from frogzmq.client.snapshot import (
-    MachineStatus,
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import MachineStatus, PeerSnapshot
 from frogzmq.config import state_dir
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name, distinct_names, suffixed_names

@@ -6,9 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.client.lifecycle import connect
-from frogzmq.client.snapshot import (
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import PeerSnapshot
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
 from frogzmq.platform import polling
@@ -66,8 +64,8 @@ class PeerQuery(ControlConnection):
             raise upgrade.mismatch(self, self._env)
 
 
-def read_snapshot(directory: Path, timeout_s: float = ANSWER_TIMEOUT_S) -> PeerSnapshot:
-    with PeerQuery(directory, timeout_s) as peer:
+def read_snapshot(directory: Path) -> PeerSnapshot:
+    with PeerQuery(directory) as peer:
         return PeerSnapshot.parse(peer.snapshot())
 
 

@@ -1,4 +1,4 @@
-"""Packs this machine's build into a *bundle*: a zip file that installs the build when Python runs it."""
+"""The contents, options and replies of a *bundle*: a zip file that installs a build when Python runs it."""
 
 from __future__ import annotations
 

@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from frogzmq.client.snapshot import (
-    Departure,
-    GroupSummary,
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import Departure, GroupSummary, PeerSnapshot
 from frogzmq.config import environment, locate_runtime_dir
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.restarts import MemberKey, Teams

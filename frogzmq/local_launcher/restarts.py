@@ -12,9 +12,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from frogzmq.client.snapshot import (
-    LocalMember,
-)
+from frogzmq.client.snapshot import LocalMember
 
 RESTART_DELAY_S = 2.0  # a bug that crashes all members has usually done so by then
 JOIN_QUERY_INTERVAL_S = 0.25  # much less than the 2 s after which a member starts to train alone

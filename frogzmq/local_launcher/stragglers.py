@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from frogzmq.client.snapshot import (
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import PeerSnapshot
 
 STRAGGLER_MARGIN = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
 MIN_STRAGGLER_WAIT_S = 1.0  # a rank that delayed the others by less than this in total is ignored

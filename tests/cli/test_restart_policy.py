@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.client.snapshot import (
-    LocalMember,
-)
+from frogzmq.client.snapshot import LocalMember
 from frogzmq.local_launcher.restarts import (
     RESTART_DELAY_S,
     Announce,

@@ -20,11 +20,7 @@ from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.pairing import locate_peer_files
 from frogzmq.client.machines import NamedMachine, find_machine, list_machines
 from frogzmq.client.peer_query import PeerQuery, read_snapshot
-from frogzmq.client.snapshot import (
-    BulkPort,
-    MachineStatus,
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import BulkPort, MachineStatus, PeerSnapshot
 from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name

@@ -10,9 +10,7 @@ from pathlib import Path
 from frogzmq.client.client import Client
 from frogzmq.client.handles import PendingReply
 from frogzmq.client.jobs import derive_job_name
-from frogzmq.client.snapshot import (
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import PeerSnapshot
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Sweep

@@ -8,9 +8,7 @@ from dataclasses import dataclass
 
 from frogzmq.backend.lone_ranks import launcher_environment
 from frogzmq.client.client import Client
-from frogzmq.client.snapshot import (
-    PeerSnapshot,
-)
+from frogzmq.client.snapshot import PeerSnapshot
 from frogzmq.errors import ConfigError
 from frogzmq.keys.enrollment import is_enrolling
 from frogzmq.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
