@@ -11,14 +11,14 @@ import typer
 
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
+from frogzmq.client.machines import NamedMachine, find_allowable, find_machine, read_machines
 from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
 from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch
 from frogzmq.files import disk_of
-from frogzmq.keys.keys import load_or_create, peer_id_of, read_key
+from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.remote.channel import WorkerChannel, read_status
-from frogzmq.remote.hours import Hours
+from frogzmq.remote.hours import ANY_TIME, parse_hours
 from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.lock import (
     OTHER_PROTOCOL_TEXT,
@@ -36,17 +36,14 @@ from frogzmq.remote.worker.settings import (
 )
 from frogzmq.runtime.directories import is_listening
 from frogzmq.text import format_bytes
-from frogzmq.types import PeerId
 from frogzmq.wire.launch import CleanRequest, Done, JobState, WorkerStatus
 from frogzmq.wire.reports import printable
 
 if TYPE_CHECKING:
-    from frogzmq.remote.worker.poll_thread import Machine
     from frogzmq.remote.worker.usage import Usage
 
 STATUS_TIMEOUT_S = 10.0
 CLEAN_TIMEOUT_S = 1800.0
-ANY_TIME = "always"
 _HOURS_HELP = f"local times at which jobs may run, such as 19:00-07:00, or '{ANY_TIME}'"
 
 app = typer.Typer(
@@ -92,7 +89,7 @@ def worker(
             advice = "No other machine is allowed yet. To allow one, run `frogzmq worker allow NAME`."
         print(advice, flush=True)
         with RemoteCalls(directory, persistent=True) as calls:
-            WorkerProcess(calls, dict(environment()), _other_machines).run()
+            WorkerProcess(calls, dict(environment())).run()
 
 
 @app.command()
@@ -138,8 +135,7 @@ def set_hours(
     runtime: RuntimeDir = None,
 ) -> None:
     """Set the times of day at which jobs may run. At other times, the worker is paused."""
-    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
-        settings.hours = parse_hours(hours)
+    settings = configure(_directory(ctx, runtime), [], hours)
     print(f"The worker's hours are {settings.hours}." if settings.hours else "Jobs may run at any time.")
 
 
@@ -298,9 +294,10 @@ def serve_under_service_manager(directory: Path) -> None:
     from frogzmq.remote.worker.main import WorkerProcess
 
     with exclusive(state_dir(directory)), RemoteCalls(directory, persistent=True) as calls:
-        WorkerProcess(calls, dict(environment()), _other_machines, starts_peer=False).run()
+        WorkerProcess(calls, dict(environment()), starts_peer=False).run()
 
 
+# The upgrades of other releases import this function, so its module and name must not change.
 def query_status(directory: Path) -> WorkerStatus | None:
     """Ask this machine's worker for its status. Returns None if it is not running."""
     if is_listening(directory):
@@ -312,38 +309,6 @@ def query_status(directory: Path) -> WorkerStatus | None:
 
 def _directory(ctx: typer.Context, runtime: Path | None) -> Path:
     return locate_runtime_dir(explicit=runtime or ctx.obj)[0]
-
-
-def parse_hours(text: str) -> str:
-    return "" if text.strip().lower() == ANY_TIME else str(Hours.parse(text))
-
-
-def find_allowable(directory: Path, name: str) -> NamedMachine:
-    machines = read_machines(directory)[0]
-    try:
-        machine = machine_with_key(machines, read_key(name)) if len(name) == 64 else None
-    except ConfigError:
-        machine = None
-    machine = machine or find_machine(machines, name, "Pair it first: see `frogzmq invite`.")
-    if machine.is_local:
-        return machine
-    if machine.host is not None and not machine.host.trusted:
-        raise ConfigError(f"{machine} was denied or forgotten. Run `{machine.host.allow_command}` first.")
-    if not machine.key:
-        raise ConfigError(
-            f"The key of {machine} is not known. Pass the key that `frogzmq keygen` prints on that machine."
-        )
-    return machine
-
-
-def _other_machines(directory: Path) -> dict[PeerId, Machine]:
-    from frogzmq.remote.worker.poll_thread import Machine
-
-    return {
-        machine.peer: Machine(machine.key, machine.name, machine.connected)
-        for machine in read_machines(directory)[0]
-        if not machine.is_local
-    }
 
 
 def _print(text: str) -> None:

@@ -24,8 +24,8 @@ from pathlib import Path
 from urllib.parse import unquote, urlparse
 
 import frogzmq
-from frogzmq.cli.fleet import bundle
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.fleet import bundle
 from frogzmq.platform import files
 
 INSTALL_TIMEOUT_S = 3600.0
@@ -57,6 +57,13 @@ def run(
     if check and done.returncode:
         raise ConfigError(f"{failure}\n{last_lines(done.stdout + done.stderr)}")
     return done.stdout.decode(errors="replace")
+
+
+def describe(error: Exception) -> str:
+    """Return the message for a step that has failed."""
+    if isinstance(error, OSError):
+        return f"{error}. Check the free space and the permissions there."
+    return str(error)
 
 
 def last_lines(output: bytes) -> str:
