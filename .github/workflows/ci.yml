@@ -24,6 +24,10 @@ jobs:
       options: --privileged --shm-size 8g --init
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests take older releases from the history
+      - name: Let Git read the checkout, which belongs to a user outside the container
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install PyTorch without CUDA's libraries
         run: |
           python3 -m venv .venv
