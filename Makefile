@@ -45,7 +45,7 @@ PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/tes
 	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_real_processes.py \
 	tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
 	tests/store/test_disk.py tests/store/test_checkout.py tests/remote/worker tests/remote/test_snapshots.py \
-	tests/streaming/test_files.py tests/streaming/test_stream.py
+	tests/streaming/test_files.py tests/streaming/test_stream.py tests/daemon/test_workers.py
 
 portable: $(STAMP)
 	@rm -f $(FLAKY)

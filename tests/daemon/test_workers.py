@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 from support.fabrics import ZmqFabric
-from support.fleet import Fleet
+from support.fleet import Fleet, PeerProcess
 from support.held_workers import HeldWorkers
 from support.waiting import DEADLINE_S
 from support.wire_samples import CHUNK
@@ -23,6 +23,7 @@ from frogzmq.daemon.workers import (
     Outcome,
     WorkerThreads,
 )
+from frogzmq.platform import PORTABLE
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 
@@ -143,15 +144,27 @@ def test_event_loop_does_the_work_while_too_many_chunks_wait_for_workers() -> No
 @pytest.mark.integration
 def test_pool_has_one_thread_for_each_core_that_the_peer_may_use(fleet: Fleet) -> None:
     fleet.shuffles_workers = False
-    peer = fleet.start(before="import psutil; me = psutil.Process(); me.cpu_affinity(me.cpu_affinity()[:1])")
+    peer = fleet.start(
+        before="import psutil; me = psutil.Process(); me.cpu_affinity(me.cpu_affinity()[:1])", threads=0
+    )
     assert peer.peek()["workers"]["threads"] == 1
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
 def test_peers_offload_work_to_the_configured_worker_threads(fleet: Fleet, mode: Mode) -> None:
-    peers = [fleet.start(config="workers = 2") for _ in range(2)]
-    data = np.arange(1_500_000, dtype=np.float32)
+    assert_work_is_offloaded([fleet.start(config="workers = 2") for _ in range(2)], mode, 1_500_000)
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(not PORTABLE, reason="only in `make portable`")
+def test_the_peers_of_the_portable_tests_use_their_thread_pools(fleet: Fleet) -> None:
+    """By default, a peer with two cores would reduce a tensor of this size in its event loop."""
+    assert_work_is_offloaded([fleet.start() for _ in range(2)], Mode.FAITHFUL, 250_000)
+
+
+def assert_work_is_offloaded(peers: list[PeerProcess], mode: Mode, count: int) -> None:
+    data = np.arange(count, dtype=np.float32)
     fabric = ZmqFabric([0, 0, 1, 1], mode, Order.MACHINE, peers)
     try:
         descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", data.shape)

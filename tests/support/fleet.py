@@ -18,13 +18,15 @@ from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.compat import SAFE_PATH
 from frogzmq.memory.arena import arena_directories
-from frogzmq.platform import local_socket
+from frogzmq.platform import PORTABLE, local_socket
 
 ROOT = Path(__file__).resolve().parents[2]
 INTERNAL_ERROR_TEXT = "An internal error occurred ("
 """Start of the message that a peer logs when it recovers from a bug."""
 SHUFFLE_WORKERS = "\n" + Path(__file__).with_name("shuffled_workers.py").read_text()
 """For ``Fleet.start(before=...)``. Turns on the peer's thread pool, and shuffles its tasks."""
+POOL_THREADS = 3
+"""For ``Fleet.start(threads=...)``. The peer then uses its thread pool as it would with three cores."""
 
 
 @dataclass
@@ -138,6 +140,7 @@ class Fleet:
         ready: bool = True,
         before: str = "pass",
         has_injected_bugs: bool = False,
+        threads: int = POOL_THREADS if PORTABLE else 0,
     ) -> PeerProcess:
         """Start a peer.
 
@@ -148,8 +151,12 @@ class Fleet:
                 the peer starts in a new interpreter instead of being forked, so that they can patch a module
                 before other modules import from it.
             has_injected_bugs: Whether the peer is expected to log internal errors.
+            threads: The setting ``workers``, unless ``config`` has it. With 0, it follows from the cores.
         """
-        before += SHUFFLE_WORKERS * (self.shuffles_workers and SHUFFLE_WORKERS not in before)
+        if self.shuffles_workers and SHUFFLE_WORKERS not in before:
+            before += SHUFFLE_WORKERS
+        if threads and "workers" not in config and SHUFFLE_WORKERS not in before:
+            config = f"workers = {threads}\n{config}"
         number = len(self.peers)
         directory = runtime_dir or self.directory / f"m{number}"
         directory.mkdir(mode=0o700, exist_ok=True)

@@ -22,12 +22,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from support.fleet import Fleet
+from support.fleet import POOL_THREADS, Fleet
 from support.poolrank import receive, send
 from support.waiting import DEADLINE_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-MACHINES = 3
+# On two cores, the last peer works in its event loop, so that jobs also cover that path.
+PEER_THREADS = (POOL_THREADS, POOL_THREADS, 0)
+MACHINES = len(PEER_THREADS)
 GROUP_TIMEOUT_S = 60.0  # shorter than the deadline, so that a job that hangs names the missing ranks
 
 
@@ -67,8 +69,8 @@ class Pool:
 
     def machine(self, index: int) -> Path:
         """Return the runtime directory of a machine once its peer is ready. Starts the peers on first use."""
-        while len(self.fleet.peers) < MACHINES:
-            self.fleet.start(ready=False)
+        for threads in PEER_THREADS[len(self.fleet.peers) :]:
+            self.fleet.start(ready=False, threads=threads)
         return self.fleet.peers[index].wait_ready().runtime_dir
 
     def run(

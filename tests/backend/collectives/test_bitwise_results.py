@@ -100,6 +100,19 @@ def test_100003_elements(
     check(pool, placement, calls, seed=seed, order=order, delays=delays, depth=4)
 
 
+def test_the_peers_of_these_tests_use_their_thread_pools(pool: Pool) -> None:
+    """By default, a peer with two cores would reduce a tensor of this size in its event loop."""
+
+    def tasks(machine: int) -> int:
+        pool.machine(machine)
+        return pool.fleet.peers[machine].peek()["workers"]["tasks"]
+
+    before = [tasks(0), tasks(1)]
+    check(pool, [0, 1], [Call(OpKind.ALL_REDUCE, R.SUM, "float32", 250_000)])
+    assert tasks(0) > before[0]
+    assert tasks(1) > before[1]
+
+
 def test_100003_elements_in_every_cell(pool: Pool) -> None:
     check(pool, [0, 1, 0], all_calls(100_003, 3), depth=4)
 
