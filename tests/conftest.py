@@ -116,6 +116,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("exhaustive") and not item.config.getoption("--exhaustive"):
         pytest.skip("only with --exhaustive")
+    if sys.platform != "linux" and (item.get_closest_marker("linux") or item.get_closest_marker("netns")):
+        pytest.skip("needs Linux")
 
 
 def pytest_sessionstart() -> None:

@@ -28,6 +28,7 @@ def test_runtime_dir_is_created_private(tmp_path: Path) -> None:
     assert runtime_dir({"FROGZMQ_RUNTIME_DIR": str(created)}) == created
 
 
+@pytest.mark.linux
 def test_runtime_dir_lookup_order(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
     env = {"HOME": str(tmp_path)}
@@ -74,6 +75,7 @@ def test_keys_are_kept_if_the_directory_becomes_accessible_to_others(tmp_path: P
     assert state_dir(runtime_dir(env), env) == tmp_path
 
 
+@pytest.mark.linux
 def test_relative_paths_in_xdg_variables_are_ignored(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "run").mkdir()
@@ -83,6 +85,7 @@ def test_relative_paths_in_xdg_variables_are_ignored(tmp_path: Path, monkeypatch
     assert state_dir(runtime, env | {"XDG_STATE_HOME": "state"}) == state_dir(runtime, env)
 
 
+@pytest.mark.linux
 def test_missing_state_directory_is_created_so_the_identity_survives_a_reboot(tmp_path: Path) -> None:
     env = {"XDG_RUNTIME_DIR": str(tmp_path), "HOME": "/nowhere", "XDG_STATE_HOME": str(tmp_path / "a" / "b")}
     runtime = runtime_dir(env)
@@ -116,6 +119,7 @@ def test_inaccessible_xdg_directory_of_another_user_is_ignored(tmp_path: Path) -
     tmp_path.chmod(0o700)
 
 
+@pytest.mark.linux
 def test_keys_left_in_the_runtime_directory_by_an_earlier_release_are_used(tmp_path: Path) -> None:
     env = {"XDG_RUNTIME_DIR": str(tmp_path), "HOME": "/nowhere", "XDG_STATE_HOME": str(tmp_path / "state")}
     key_pair = load_or_create(runtime_dir(env))
@@ -137,6 +141,7 @@ def test_a_runtime_dir_of_another_user_is_refused(tmp_path: Path, monkeypatch) -
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
 
+@pytest.mark.linux
 def test_symlink_planted_in_the_temporary_directory_is_refused(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
     target = tmp_path / "mine"

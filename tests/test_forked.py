@@ -18,7 +18,7 @@ from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.compat import SAFE_PATH
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 # Prints whether the process was forked, then all attributes that must be the same either way.
 DESCRIBE = """

@@ -117,6 +117,7 @@ frogzmq.register(); frogzmq._autoload()
     assert run_python(code).startswith("[] True <class")
 
 
+@pytest.mark.linux
 @pytest.mark.cold_start  # The import order matters.
 def test_destroyed_gloo_group_leaves_no_threads() -> None:
     """If torch keeps a reference to the group, its threads outlive Python and can abort a finished job."""

@@ -45,6 +45,7 @@ def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeWsl:
     return FakeWsl(wsl.ROOT)
 
 
+@pytest.mark.integration  # under WSL, the command starts `wslinfo`
 def test_doctor_names_the_system_and_the_implementation(tmp_path: Path) -> None:
     assert f"on {platform.machine()}, with the {NAME} implementation." in frogzmq(tmp_path / "peer", "doctor")
 

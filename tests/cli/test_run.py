@@ -19,7 +19,7 @@ from support.waiting import wait_until
 from frogzmq.client.script import command_digest
 from frogzmq.compat import module_command
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.timeout(400), pytest.mark.linux]
 
 SCRIPT = """
 import os, sys, time

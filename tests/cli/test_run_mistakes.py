@@ -62,6 +62,7 @@ def run(tmp_path, peers, script, *options):
     return codes, [(tmp_path / f"out{number}").read_text() for number in range(len(peers))]
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("failure", "code", "cause"),
     [
@@ -77,6 +78,7 @@ def test_the_rank_that_fails_first_is_named(fleet, tmp_path, failure, code, caus
     assert codes == [code]
 
 
+@pytest.mark.linux
 def test_a_rank_that_has_finished_is_not_blamed(fleet, tmp_path):
     script = FAILS.replace("FAILURE", "sys.exit(0)").replace("dist.all_reduce(torch.ones(1))", "sys.exit(3)")
     codes, (output,) = run(tmp_path, [fleet.start(name="a")], script, "--nproc-per-node", "2")
@@ -84,6 +86,7 @@ def test_a_rank_that_has_finished_is_not_blamed(fleet, tmp_path):
     assert codes == [3]
 
 
+@pytest.mark.linux
 def test_the_rank_that_fails_first_is_named_on_the_other_machine_too(fleet, tmp_path):
     script = FAILS.replace("FAILURE", "raise ValueError('bad batch')")
     _, outputs = run(tmp_path, connected_peers(fleet, "a", "b"), script, "--nnodes", "2")

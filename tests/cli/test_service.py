@@ -37,7 +37,7 @@ from frogzmq.wire.launch import JobState
 from frogzmq.wire.messages.jobs import JobJoin
 from frogzmq.wire.messages.session import LocalWelcome
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
 ONE_RANK = JobJoin(

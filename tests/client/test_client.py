@@ -489,6 +489,7 @@ def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer:
     assert [(m.clean, m.reason) for m in peer.received(LocalBye)] == [(True, "exited")]
 
 
+@pytest.mark.linux
 @pytest.mark.integration
 def test_rank_exits_when_its_launcher_is_killed(runtime_dir: Path, peer: FakePeer) -> None:
     launcher = """

@@ -159,6 +159,7 @@ def test_client_whose_request_triggers_a_bug_is_disconnected_with_the_reason(fle
     assert "a bug in _on_explain" in failed.text
 
 
+@pytest.mark.linux
 def test_peer_raises_its_open_file_limit_to_the_hard_limit(fleet: Fleet) -> None:
     lower_soft_limit = "import resource; _, hard = resource.getrlimit(7); resource.setrlimit(7, (256, hard))"
     peer = fleet.start(before=lower_soft_limit)
@@ -166,6 +167,7 @@ def test_peer_raises_its_open_file_limit_to_the_hard_limit(fleet: Fleet) -> None
     assert resource.prlimit(peer.pid, resource.RLIMIT_NOFILE) == (hard, hard)
 
 
+@pytest.mark.linux
 def test_peer_out_of_file_descriptors_refuses_new_clients_and_keeps_running(fleet: Fleet) -> None:
     peer = fleet.start(before="import resource; resource.setrlimit(7, (200, 200))")
     both = form_group([peer, peer], "aa" * 16)

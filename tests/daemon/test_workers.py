@@ -141,6 +141,7 @@ def test_event_loop_does_the_work_while_too_many_chunks_wait_for_workers() -> No
     assert (results[2], len(results), tasks.pending_bytes) == ("last", 18, 0)
 
 
+@pytest.mark.linux
 @pytest.mark.integration
 def test_pool_has_one_thread_for_each_core_that_the_peer_may_use(fleet: Fleet) -> None:
     fleet.shuffles_workers = False

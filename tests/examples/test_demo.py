@@ -138,6 +138,7 @@ def require_emulation(prefix=()):
         pytest.skip("needs namespaces and /dev/net/tun")
 
 
+@pytest.mark.linux
 @pytest.mark.integration
 @whole_demo
 def test_ordinary_user_gets_emulated_links():
@@ -150,6 +151,7 @@ def test_ordinary_user_gets_emulated_links():
     assert float(re.search(r"gloo .* 12 steps in ([\d.]+) s", output)[1]) > 1.0
 
 
+@pytest.mark.linux
 @pytest.mark.integration
 @whole_demo
 def test_only_results_are_compared_if_namespaces_are_forbidden(tmp_path):
@@ -162,6 +164,7 @@ def test_only_results_are_compared_if_namespaces_are_forbidden(tmp_path):
     assert not re.search("steps in|fast", output)
 
 
+@pytest.mark.linux
 @pytest.mark.integration
 @whole_demo
 @pytest.mark.parametrize("is_emulated", [True, False])

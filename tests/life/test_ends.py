@@ -23,7 +23,7 @@ from support.waiting import DEADLINE_S, wait_until
 from frogzmq.client import Client
 from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 Machines = Callable[[int], list[Path]]
 

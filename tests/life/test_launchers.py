@@ -18,7 +18,7 @@ from support.ports import free_port
 from support.torchrun import Torchrun
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.torch]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.linux]
 Machines = Callable[[int], list[Path]]
 
 FORCED_EXIT = "forcefully exiting"

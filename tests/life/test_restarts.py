@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.torchrun import ROOT
 
-pytestmark = [pytest.mark.torch, pytest.mark.soak]
+pytestmark = [pytest.mark.torch, pytest.mark.soak, pytest.mark.linux]
 
 SCRIPT = """
 import os, signal, sys

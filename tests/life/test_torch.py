@@ -12,7 +12,7 @@ import torch.distributed as dist
 from support.light import repeated
 from support.ranks import Ranks
 
-pytestmark = [pytest.mark.integration, pytest.mark.torch]
+pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.linux]
 Machines = Callable[[int], list[Path]]
 
 

@@ -17,7 +17,7 @@ from torch import nn
 import frogzmq
 from frogzmq.team.gradients.exchange import GradientExchange
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 MODEL_BYTES = 128 << 20
 FIXED_BYTES = 112 << 20  # less than the model, so that one more copy fails the test

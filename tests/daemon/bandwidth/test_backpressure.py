@@ -15,7 +15,7 @@ import pytest
 from support.fleet import ROOT, Fleet
 from support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 GIGABYTE = 1 << 30
 

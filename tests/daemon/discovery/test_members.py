@@ -53,6 +53,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
         assert "SIGTERM" in rows["machine3"]["reason"]
 
 
+@pytest.mark.linux
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.cold_start  # because the test measures the peers' memory

@@ -47,6 +47,7 @@ def test_idle_peer_uses_little_memory_and_cpu(fleet: Fleet) -> None:
     assert cpu < 0.05, "an idle peer must not poll"
 
 
+@pytest.mark.linux
 @pytest.mark.cold_start  # it measures the peer's start-up or memory
 def test_numpy_is_loaded_for_the_first_rank(fleet: Fleet) -> None:
     peer = fleet.start()

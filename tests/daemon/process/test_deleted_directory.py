@@ -21,7 +21,7 @@ from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.wire import local
 from frogzmq.wire.messages.session import LeaseReply
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 @contextmanager

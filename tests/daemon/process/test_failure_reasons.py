@@ -14,7 +14,7 @@ from frogzmq.client import Client
 from frogzmq.config import state_dir
 from frogzmq.errors import PeerUnreachable
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 def test_key_duplicated_by_a_cloned_disk_is_reported(user: Account) -> None:

@@ -13,7 +13,7 @@ from frogzmq.platform import NAME, PORTABLE, local_socket, processes
 from frogzmq.runtime import directories
 from frogzmq.runtime.control import ControlConnection
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 def test_the_other_implementation_gets_an_error_instead_of_a_second_peer(user: Account) -> None:

@@ -12,7 +12,7 @@ from frogzmq.config import state_dir
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 def create_two_keys(user: Account, paired: list[str]) -> dict[str, tuple[Path, str]]:

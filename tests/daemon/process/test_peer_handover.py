@@ -22,7 +22,7 @@ from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import Failed
 from frogzmq.wire.messages.session import LocalHello, Stop
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 @pytest.fixture

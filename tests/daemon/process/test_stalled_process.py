@@ -12,7 +12,7 @@ from support.waiting import wait_until
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages.groups import LocalJoined
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 PEER_WITH_SMALL_OUTBOX = (
     "from frogzmq.daemon.ranks import server; server.MAX_OUTBOX_BYTES = server.OUTBOX_BYTES_PER_GROUP = 1\n"

@@ -27,6 +27,7 @@ def end_job(user, job):
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("is_paired", [False, True])
 def test_the_end_of_one_slurm_job_leaves_the_peer_of_another(user, is_paired):
     if is_paired:

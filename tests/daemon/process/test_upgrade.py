@@ -25,7 +25,7 @@ from frogzmq.runtime import directories, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.wire.messages import PROTOCOL
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 RELEASES = {"0.1.0": "ea9c78a", "0.2.0": "fedf5f8", "0.3.0": "40b371b", "0.3.0-last": "a890056"}
 USER_SERVICE = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/frogzmq-peer.service\n"

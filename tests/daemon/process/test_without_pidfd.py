@@ -6,7 +6,7 @@ import pytest
 from support.accounts import Account, is_running
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 LAUNCHER = "import subprocess, sys; subprocess.run([sys.executable, '-c', sys.argv[1]])"
 RANK = "import os, time, frogzmq; client = frogzmq.Client(); print(os.getpid(), flush=True); time.sleep(600)"

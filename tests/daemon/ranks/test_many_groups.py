@@ -15,7 +15,7 @@ from frogzmq.platform import PORTABLE
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 GROUPS = 150

@@ -13,7 +13,7 @@ from support.fleet import ROOT, Fleet
 
 from frogzmq.core.collectives.group import MAX_DEFERRED_CLOSES
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 MEGABYTE = 1 << 20
 

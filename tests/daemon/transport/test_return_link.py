@@ -52,6 +52,7 @@ def socket_tags() -> set[int]:
     return set(meter.fd_by_tag)
 
 
+@pytest.mark.linux
 @needs_tcp_statistics
 def test_lane_is_registered_by_its_first_message_and_again_after_a_reconnect(context: ZmqContext) -> None:
     router = context.socket(zmq.ROUTER)

@@ -256,6 +256,7 @@ def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
     assert b.expect(Failed).code == "RankLost"
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("bind", "host", "is_dialed"),
     [("127.0.0.1", "127.0.0.1", False), ("127.0.0.1", "127.0.0.2", True), ("*", "127.0.0.2", False)],

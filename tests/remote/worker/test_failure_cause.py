@@ -96,6 +96,7 @@ REAL_FAILURES = [
 ]
 
 
+@pytest.mark.linux
 @pytest.mark.integration
 def test_the_causes_of_real_failures(tmp_path):
     with Cluster(tmp_path, "a") as cluster:

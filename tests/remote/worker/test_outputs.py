@@ -112,6 +112,7 @@ def test_a_crash_while_links_are_copied_loses_nothing(world, tmp_path):
     assert count > 10
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("links", [{}, {"out/part": "../runs"}], ids=["direct", "behind a link"])
 def test_an_unusable_name_costs_only_that_file_and_the_results_are_kept(world, links):
     [machine] = world.workers
@@ -126,6 +127,7 @@ def test_an_unusable_name_costs_only_that_file_and_the_results_are_kept(world, l
     assert (root / "out/part" / BAD_NAME).read_bytes() == b"bad"
 
 
+@pytest.mark.linux
 def test_other_files_are_summarized_and_can_be_fetched(world):
     [machine] = world.workers
     others = {"runs/a": bytes(2048), "runs/b/c": bytes(1024), "notes.txt": b"12345"}

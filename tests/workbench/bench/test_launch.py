@@ -53,6 +53,7 @@ def test_ranks_get_their_environment_and_their_output_is_forwarded() -> None:
     assert not directory.exists()
 
 
+@pytest.mark.linux
 def test_error_names_the_failed_rank_and_includes_its_output() -> None:
     code = "import os, sys, time\nif os.environ['RANK'] == '1': sys.exit('out of cheese')\ntime.sleep(600)"
     with pytest.raises(RankFailed) as caught, Ranks(RankLayout(2, 1), python_command(code)) as ranks:
@@ -73,6 +74,7 @@ def test_error_names_the_signal_that_killed_a_rank() -> None:
         ranks.wait(60)
 
 
+@pytest.mark.linux
 def test_hung_ranks_are_killed_after_the_timeout() -> None:
     lines: list[str] = []
     with Ranks(
@@ -85,6 +87,7 @@ def test_hung_ranks_are_killed_after_the_timeout() -> None:
     assert not is_alive(ranks.processes[0].pid)
 
 
+@pytest.mark.linux
 def test_keyboard_interrupt_leaves_no_processes_or_files() -> None:
     with (
         pytest.raises(KeyboardInterrupt),
@@ -95,6 +98,7 @@ def test_keyboard_interrupt_leaves_no_processes_or_files() -> None:
     assert not ranks.directory.exists()
 
 
+@pytest.mark.linux
 def test_peers_started_by_ranks_exit_with_the_run() -> None:
     code = """
 import time
