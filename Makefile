@@ -3,11 +3,13 @@
 #   make test ARGS='-k wire'                 passes arguments to the command
 #   make test JOBS=4                         runs that many test files at a time (default: 2, and 3 for integration and portable)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
+#   make exhaustive TABLES=merges            runs the cases of one table that CI leaves out (see CONTRIBUTING.md)
 #   make platforms ARGS=windows              runs one job: arm64, windows, versions, lowest, transformers, slurm, ray or programs
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
 JOBS ?=
+TABLES ?=
 PLATFORMS_CACHE ?= .platforms
 BIN = $(VENV)/bin
 # Some pinned versions need Python 3.11. On Python 3.10, pip chooses the versions.
@@ -79,7 +81,8 @@ wheel: $(STAMP)
 	PATH="$(WHEEL_BIN):$$PATH" sh tools/platforms/installed.sh
 
 exhaustive: $(ECOSYSTEM)
-	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile --exhaustive -m 'exhaustive or hypothesis' $(ARGS)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile --exhaustive -m 'exhaustive or hypothesis' \
+	  $(addprefix --table=,$(TABLES)) $(ARGS)
 
 NEWEST = $(PLATFORMS_CACHE)/unpinned
 NEWEST_TESTS ?= tests/backend tests/ecosystem tests/examples tests/hooks tests/platforms tests/programs \

@@ -18,7 +18,7 @@ from support import forked, portable
 from support.fleet import Fleet
 from support.pool import Pool
 
-pytest_plugins = ["pytester", "support.retry", "support.tiers"]
+pytest_plugins = ["pytester", "support.retry", "support.tables", "support.tiers"]
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
