@@ -103,6 +103,7 @@ def uneven_descriptor(kind: OpKind, world_size: int, count: int, root: int) -> D
     return Descriptor(kind, reduce, "float32", (sum(splits),), root, splits)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
 def test_gather_scatter_and_all_to_all_variants_return_each_ranks_blocks(

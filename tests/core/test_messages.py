@@ -209,6 +209,7 @@ def inject_faults(net: Network, data: st.DataObject) -> None:
         net.deliver(index)
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_every_message_arrives_once_and_in_order_despite_packet_loss(data: st.DataObject) -> None:

@@ -73,6 +73,7 @@ def test_separate_machines_get_the_bytes_of_the_flat_all_reduce(bits, size):
         assert torch.equal(exchange(by_site, range(size), values), run_ranks(size, run_flat)[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("bits", "levels"), [(8, LEVELS), (4, 6)])
 @pytest.mark.parametrize("layouts", [["aabb"], ["abbb"], ["abca"], ["aabb", "abcd", "abab", "aaab"]])
 def test_error_feedback_loses_nothing_even_if_the_sites_change(layouts, bits, levels):

@@ -223,6 +223,7 @@ def make_descriptor(
     return Descriptor(kind, reduce, dtype, (count,), root)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
 @pytest.mark.parametrize("placement", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize(("kind", "reduce"), OPS, ids=lambda value: value.name.lower())

@@ -51,6 +51,7 @@ def rank_inputs(draw):
     return np.array(draw(st.lists(st.lists(value, min_size=n, max_size=n), min_size=world, max_size=world)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("op", [SUM, PRODUCT, MIN, MAX], ids=lambda op: op.name)
 @pytest.mark.parametrize("name", NUMPY)
 @settings(max_examples=25, deadline=None)

@@ -103,6 +103,7 @@ def test_a_file_that_changes_while_it_is_read(tmp_path, store):
         add_path(store, root, progress=append)
 
 
+@pytest.mark.integration
 def test_small_edits_of_many_small_files_transfer_little(tmp_path, store, other):
     files = {f"{number % 20}/{number}.txt": noise(1500, number) for number in range(3000)}
     root = write_tree(tmp_path / "src", files)

@@ -87,6 +87,7 @@ def test_write_is_refused(weight, name):
     assert torch.equal(weight, make_model().blocks[2].down.weight)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("tiers", [[Tier.DISK], [Tier.DISK, Tier.DEVICE, Tier.RAM]])
 @pytest.mark.parametrize("reentrant", [None, False, True])
 @pytest.mark.parametrize("autocast", [False, True])

@@ -22,7 +22,7 @@ import frogzmq
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.state.transfer import donor
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.integration]
 
 STEPS = 30
 CHOSEN_AT = 5

@@ -77,6 +77,7 @@ def test_only_a_member_with_the_same_base_joins(
     assert saved_keys(tmp_path / "a") == saved_keys(tmp_path / "b") == trained
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("in_process")
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
 def test_checkpoints_load_in_both_modes(tmp_path: Path, caplog, exchange: str) -> None:

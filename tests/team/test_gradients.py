@@ -165,6 +165,7 @@ def unequal(script: Script) -> list[Script]:
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("exchange", "tolerance"), [("exact", 1e-5), ("quantized", 0.05)])
 def test_padded_sequences_unequal_shares_micro_batches_and_a_kill(
     scripted: ScriptedTeam, exchange: str, tolerance: float
@@ -183,6 +184,7 @@ def test_plain_backward_weights_by_samples_and_warns_once_about_padding(scripted
     assert [member.log.count("padded labels") for member in team] == [1, 1, 1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("plain", [False, True])
 def test_skipped_and_failed_micro_batches_are_left_out(scripted: ScriptedTeam, plain: bool) -> None:
     fast, medium, slow = unequal(Script(plain=plain, by_tokens=not plain))
@@ -205,6 +207,7 @@ def test_a_weight_of_zero_hides_a_nan_loss(scripted: ScriptedTeam) -> None:
         assert "NaN" not in member.log
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float16, 0.01), (torch.bfloat16, 0.05)], ids=str)
 def test_half_precision_with_many_tokens(
     scripted: ScriptedTeam, dtype: torch.dtype, tolerance: float

@@ -128,6 +128,7 @@ def test_machine_specific_options_raise_no_false_alarm(scripted: ScriptedTeam, e
     join_and_finish(scripted, first, other)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("exchange", "change", "expected"),
     [
@@ -173,6 +174,7 @@ def test_resuming_with_changed_settings_keeps_the_identity(
     assert Checkpoint(old).load().position == Checkpoint(new).load().position
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
 def test_members_that_began_separately_merge_into_one_run(
     scripted: ScriptedTeam, tmp_path: Path, exchange: str

@@ -55,6 +55,7 @@ def single_process(member):
     return values_of(model)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("plain", "kind"), [(False, "exact"), (True, "exact"), (False, "quantized")])
 @pytest.mark.parametrize("scales", [(None, 65536.0), (65536.0, 3.0), (1024.0, 1024.0)])
 def test_members_with_any_scales_train_like_one_process(scripted, scales, plain, kind):

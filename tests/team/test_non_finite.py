@@ -57,6 +57,7 @@ def is_finite(values: list[float]) -> bool:
     return all(map(math.isfinite, values))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("kind", "norm"), [("exact", False), ("exact", True), ("quantized", True)])
 def test_a_non_finite_gradient_is_left_out_and_named(scripted: ScriptedTeam, kind: str, norm: bool) -> None:
     # The faster member's buffers are those that the team normally uses. In step 5, both members fail.
@@ -179,6 +180,7 @@ def train_in_bfloat16(fused: bool) -> None:
             model[0].weight.detach().mul_(1.2)
 
 
+@pytest.mark.integration
 def test_rounding_in_bfloat16_is_not_divergence(scripted: ScriptedTeam) -> None:
     team = scripted.run(partial(train_in_bfloat16, False), partial(train_in_bfloat16, True))
     assert [member.error for member in team] == [None, None]

@@ -19,6 +19,7 @@ from frogzmq.workbench.lab.layout import load_layout
 from frogzmq.workbench.lab.run import run
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_buckets")
 def test_sites_are_found_late_and_a_member_crashes(scripted: ScriptedTeam, monkeypatch) -> None:
     groups = []

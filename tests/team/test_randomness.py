@@ -47,6 +47,7 @@ def train(kind: str, seed: int, workers: int = 0) -> dict[str, Any]:
     return {"after": draw(), "rank": team.rank, "size": team.size}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", EXCHANGES)
 def test_random_numbers_ranks_and_sizes(scripted: ScriptedTeam, kind: str) -> None:
     a, b = scripted.start(*[partial(train, kind, 0)] * 2)

@@ -317,6 +317,7 @@ def resume(state, saved, script=False):
     return state.resume(saved, "the checkpoint", use_script_settings=script)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("metadata", [True, False])
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_resuming_with_changed_settings(schedule, metadata):

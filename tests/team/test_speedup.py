@@ -52,6 +52,7 @@ def step_times(speeds_at, steps, samples):
     return times
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("slow_members", [1, 3])
 def test_measuring_members_that_are_100_times_slower_costs_at_most_2_percent(slow_members):
     times = step_times(lambda _: [100.0, *[1.0] * slow_members], 4000, Samples(8))[2:]

@@ -19,6 +19,8 @@ from support.loops import (
 from support.scripted import hold
 from torch.utils.data import IterableDataset
 
+pytestmark = pytest.mark.integration
+
 EPOCHS = 10
 TIMEOUT_S = 20
 

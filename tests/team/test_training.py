@@ -155,6 +155,7 @@ def test_member_with_a_different_setup_is_refused_without_affecting_the_team(scr
     assert all(text in outlier.error for text in ("Mismatch", "epochs is 5 here, but 4 there", "--job"))
 
 
+@pytest.mark.integration
 def test_team_resumes_from_the_newest_checkpoint_after_all_members_crash(
     scripted: ScriptedTeam, tmp_path: Path
 ) -> None:
@@ -188,6 +189,7 @@ def test_torch_distributed_checkpoints_can_be_imported_and_exported(
 
 
 # ------------------------------------------------------------------------------ low-bandwidth training
+@pytest.mark.integration
 def test_4_bit_gradients_survive_a_crash_and_stay_close_to_exact_training(scripted: ScriptedTeam) -> None:
     script = Script(bits=4)
     a, b, _ = run(scripted, script, script, replace(script, kill_at=2))
@@ -200,6 +202,7 @@ def test_4_bit_gradients_survive_a_crash_and_stay_close_to_exact_training(script
 DILOCO = Script(epochs=14, diloco={"every": 6, "fragments": 3, "bits": 4})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("norm", [False, True], ids=["plain", "batch norm"])
 def test_diloco_continues_while_one_member_crashes_and_another_joins(
     scripted: ScriptedTeam, norm: bool
@@ -214,6 +217,7 @@ def test_diloco_continues_while_one_member_crashes_and_another_joins(
     check_diloco_training([a, b, new], crashed, script)
 
 
+@pytest.mark.integration
 def test_slow_diloco_member_contributes_without_delaying_the_others(scripted: ScriptedTeam) -> None:
     script = replace(DILOCO, epochs=20, diloco={"every": 20, "fragments": 4})
     fast, slow = start(scripted, script, script, speeds=(100, 10))

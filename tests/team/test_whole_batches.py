@@ -20,7 +20,7 @@ from frogzmq import ConfigError
 from frogzmq.team.data.orders import BatchSamplerOrder
 from frogzmq.team.division import Division
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.integration]
 
 MICRO = 4
 STOCK = [list(range(start, start + MICRO)) for start in range(0, SAMPLES, MICRO)]

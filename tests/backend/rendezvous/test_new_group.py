@@ -196,6 +196,7 @@ def has_elapsed(sim: Simulation, elapsed_s: float) -> Callable[[], bool]:
     return lambda: sim.now >= sim.started_at + elapsed_s
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("start", range(0, 80, 20))
 def test_restarted_job_forms_one_group_despite_stale_state_in_any_order(start: int) -> None:
     for seed in range(start, start + 20):

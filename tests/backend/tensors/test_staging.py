@@ -16,6 +16,7 @@ from frogzmq.tensors.conversion import read_bytes
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.integration
 def test_no_tensor_is_created_on_the_default_device() -> None:
     factories = {f"torch.{each.__name__}" for each in _device_constructors()}
     assert {"torch.empty", "torch.tensor"} <= factories

@@ -55,6 +55,7 @@ def test_stopped_process_is_detected_quickly_by_its_leave_message_or_closed_conn
     assert {notice.status for notice in closed} == {DEAD}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("num_isolated", [1, 4, 20])
 def test_cluster_converges_after_a_partition_heals(num_isolated: int) -> None:
     swarm = RecordingSwarm(40, loss="1%")
@@ -150,6 +151,7 @@ def test_simulation_is_deterministic_for_a_seed() -> None:
     assert outcomes[0] == outcomes[1] != outcomes[2]
 
 
+@pytest.mark.integration
 def test_number_of_departed_member_records_is_bounded() -> None:
     swarm = RecordingSwarm(3)
     dissemination = swarm.nodes[0].swim.dissemination

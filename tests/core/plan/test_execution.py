@@ -58,6 +58,7 @@ def test_every_plan_produces_the_reference_result(plan, seed):
 BLOCKWISE_KINDS = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(plans(kinds=BLOCKWISE_KINDS), st.integers(0, 1 << 30))
 def test_each_machine_receives_only_the_bytes_it_needs_and_only_once(plan, seed):

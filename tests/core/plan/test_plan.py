@@ -72,6 +72,7 @@ def test_pieces_cover_what_each_rank_reads_once(plan):
         ]
 
 
+@pytest.mark.integration
 @given(plans())
 def test_result_buffer_holds_only_the_results_of_local_ranks(plan):
     for index, host in enumerate(plan.hosts):
@@ -83,6 +84,7 @@ def test_result_buffer_holds_only_the_results_of_local_ranks(plan):
         assert buffer_bytes == sum(i.stop - i.start for i in intervals)
 
 
+@pytest.mark.integration
 @given(plans((OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)))
 def test_scattered_spans_stay_within_one_block_and_go_only_to_its_reader(plan):
     for part in plan.parts:
@@ -95,6 +97,7 @@ def test_scattered_spans_stay_within_one_block_and_go_only_to_its_reader(plan):
             assert plan.reducers(plan.piece_of(part.index, span.index)) == (span.owner,)
 
 
+@pytest.mark.integration
 @given(plans())
 def test_every_machine_receives_a_chunk_of_every_part_that_could_hold_data_for_it(plan):
     if plan.layout is None or plan.descriptor.kind == OpKind.GATHER:
@@ -160,6 +163,7 @@ def test_hosts_do_not_depend_on_the_order_of_the_members(peer_of_rank):
     assert {rank: host.peer for host in hosts for rank in host.ranks} == peer_of_rank
 
 
+@pytest.mark.integration
 @settings(max_examples=200)
 @given(
     st.integers(0, 20_000),

@@ -48,6 +48,7 @@ def from_donors(network, size, *uplinks):
     return donors, joiner
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("latency_s", "receivers"), [(0.0005, 3), (0.04, 3), (0.002, 8)])
 def test_the_source_uploads_each_chunk_about_once(latency_s, receivers):
     size = 500 * MB if receivers == 3 else 150 * MB
@@ -168,6 +169,7 @@ def test_a_second_fetch_does_not_repeat_the_requests_to_a_slow_source():
     assert source.sent_bytes == 3 * CUT_BYTES
 
 
+@pytest.mark.integration
 def test_many_small_chunks_keep_the_link_busy():
     network = Network(0, 0.002)
     chunks = chunks_of(20 * MB, 2000)

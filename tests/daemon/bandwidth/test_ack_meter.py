@@ -130,6 +130,7 @@ class Uplink:
         self.queue_s = min(max(self.queue_s + change_s, 0.0), self.buffer_s)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("tick_s", [0.0, 1 / 64], ids=["exact-clock", "windows-clock"])
 @pytest.mark.parametrize(
     ("mbps", "chunk_bytes", "num_receivers"),

@@ -61,6 +61,7 @@ def test_a_draining_keeper_assigns_its_jobs_to_the_others(night):
     assert not night.starts_on(keeper)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_long_drain_does_not_count_as_the_loss_of_an_attempt(night, nodes):
     night.sweep(1, seconds=LOSS_S + 60, retries=2, nodes=nodes)

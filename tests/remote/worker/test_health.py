@@ -14,6 +14,7 @@ def night(tmp_path):
         yield night
 
 
+@pytest.mark.integration
 def test_a_broken_worker_is_tried_at_growing_intervals_until_it_works(night):
     _, b = night.workers
     night.broken.add(b)
@@ -68,6 +69,7 @@ def test_only_the_broken_gpu_of_a_single_worker_is_set_aside(night):
     assert status.health.startswith("GPU 1 is set aside")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("good_lines", [0, 4])
 @pytest.mark.parametrize("retries", [0, 2])
 def test_a_bug_that_fails_everywhere_delays_nothing(night, good_lines, retries):

@@ -70,6 +70,7 @@ def test_restarts_on_a_full_disk_leave_a_gap_and_keep_the_earlier_output(tmp_pat
     assert read(log) == {0: b"kept", 4 + 4 * restarts: b"morelast"}
 
 
+@pytest.mark.table("simulations", in_ci=["0", "1"])
 @pytest.mark.parametrize("seed", range(10))
 def test_an_offset_always_has_the_same_byte_under_random_faults(tmp_path, disk, monkeypatch, seed):
     monkeypatch.setattr(log_module, "MAX_UNWRITTEN_BYTES", 30)

@@ -39,6 +39,7 @@ def simulate(directory, seed):
     return night
 
 
+@pytest.mark.integration
 def test_the_invariants_hold_in_every_situation(tmp_path):
     seen = Counter()
     for seed in range(40):

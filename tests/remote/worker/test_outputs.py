@@ -62,6 +62,7 @@ def test_inner_links_stay_and_the_others_are_copied(world, tmp_path):
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("files", "links", "fills_disk"),
     [

@@ -57,6 +57,7 @@ def simulate(directory, seed):
     return simulation
 
 
+@pytest.mark.integration
 def test_the_invariants_hold_in_every_situation(tmp_path):
     """The crash points depend on the file system and on Python's version, and so does the number of seeds."""
     seen = Counter()
@@ -123,6 +124,7 @@ def ignore_shortages(self, needs, now):
     return Choice(frozenset(peer for peer in needs.workers if not self.obstacle(needs, peer, now)))
 
 
+@pytest.mark.table("simulations", in_ci=["Claims-has_changed-<lambda>-0-spin"])
 @pytest.mark.parametrize(
     ("target", "name", "mutation", "first_seed", "error"),
     [

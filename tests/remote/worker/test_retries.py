@@ -8,6 +8,8 @@ from frogzmq.remote.launcher.listing import find_job
 from frogzmq.remote.sealing import open_instruction
 from frogzmq.wire.launch import JobSpec, Results
 
+pytestmark = pytest.mark.integration
+
 HOUR_S = 3600
 
 

@@ -218,6 +218,7 @@ def test_changed_attributes_are_applied_without_a_copy(host):
         assert os.path.samestat(os.fstat(first.fileno()), (job.data / "a.txt").stat())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", ["", "a.txt"], ids=["directory", "file"])
 @pytest.mark.parametrize("is_resumed", [True, False], ids=["resumed", "stopped"])
 def test_a_crash_while_moving_data_is_harmless(host, path, is_resumed):

@@ -42,6 +42,7 @@ def simulate(directory, seed, steps):
     return simulation
 
 
+@pytest.mark.integration
 def test_the_invariants_hold_in_every_situation(tmp_path):
     """Five seeds usually suffice, but the crash points depend on the file system and on Python's version."""
     seen = Counter()
@@ -59,6 +60,7 @@ def test_the_invariants_hold_for_many_seeds(tmp_path, seed):
     simulate(tmp_path / "run", seed, steps=1000)
 
 
+@pytest.mark.integration
 def test_a_seed_determines_the_run(tmp_path):
     first, second = (simulate(tmp_path / name, seed=1, steps=200) for name in "ab")
     assert first.trace == second.trace

@@ -55,6 +55,7 @@ def start(world, machine, **fields):
     return spec
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("free_bytes", [0, MIB // 2, 3 * MIB // 2], ids=["launch", "download", "checkout"])
 def test_the_oldest_data_is_evicted_for_a_new_job(world, machine, free_bytes):
     fill_cache(world, machine)

@@ -188,6 +188,7 @@ def test_a_process_group_introduces_its_machines_only_to_each_other(tmp_path):
     assert [lab.connected_to(name) for name in "ABC"] == ["B", "AC", "B"]
 
 
+@pytest.mark.table("simulations", in_ci=["0"])
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.soak) for n in range(4, 100))]
 )

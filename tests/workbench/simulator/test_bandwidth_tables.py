@@ -36,6 +36,7 @@ def tables(cluster: Cluster) -> list[tuple[int, int, list[float]]]:
 HOME_UPLINKS = {"A": 100e6, "B": 20e6, "C": 50e6}
 
 
+@pytest.mark.integration
 def test_measured_bandwidths_change_the_plan_on_all_machines_at_the_same_op() -> None:
     cluster = Cluster([1, 1, 1], mode=Mode.SHARD, link=LinkModel(delay_s=0.02))
     cluster.join()
@@ -135,6 +136,7 @@ def test_table_change_holds_back_only_large_ops() -> None:
     assert not cluster.errors
 
 
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None)
 @given(
     hosts=st.lists(st.integers(1, 2), min_size=3, max_size=4),

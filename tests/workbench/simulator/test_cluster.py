@@ -95,6 +95,7 @@ def test_completed_broadcast_against_an_all_reduce_is_reported_as_a_mismatch() -
     assert isinstance(cluster.errors[0], Mismatch)
 
 
+@pytest.mark.integration
 def test_broadcast_completes_over_a_slow_link_after_its_source_left() -> None:
     """The transfer continues for 60 s after the last rank on the source machine has left."""
     cluster = Cluster([1, 1], link=LinkModel(rate=1e6))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from support.cluster_life import ClusterLife
 
+pytestmark = pytest.mark.integration
+
 FAULTS = ("crash", "power cut", "clock change", "pause", "suspend", "partition")
 
 
@@ -12,6 +14,7 @@ def make_simulation(seed: int) -> ClusterLife:
     return ClusterLife(3 + seed % 8, str(seed))
 
 
+@pytest.mark.table("simulations", in_ci=["1"])
 @pytest.mark.parametrize("seed", [1, 2, 8])
 def test_two_short_days(seed: int) -> None:
     simulation = make_simulation(seed)

@@ -49,6 +49,7 @@ def jobs(draw: st.DrawFn) -> tuple[list[int], list[Descriptor]]:
     return placement, [scaled(draw(descriptors(kind, len(placement))), times) for kind in calls]
 
 
+@pytest.mark.integration
 @settings(max_examples=120, deadline=None)
 @given(
     job=jobs(),
@@ -115,6 +116,7 @@ def test_inputs_may_become_ready_incrementally(hosts: list[int], kind: OpKind) -
     assert [cluster.results[rank][1] for rank in range(4)] == expected_results(cluster, call, data)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [OpKind.GATHER, OpKind.SCATTER], ids=lambda kind: kind.name.lower())
 @pytest.mark.parametrize("hosts", [[2], [1, 1]], ids=str)
 @pytest.mark.parametrize("count", [8, 20_000])

@@ -14,6 +14,8 @@ from support.crowd import LARGE_BYTES, MultiGroupCluster, SimRank
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire.messages.groups import GroupOptions
 
+pytestmark = pytest.mark.integration
+
 MACHINES = "ABC"
 KINDS = (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER, OpKind.BARRIER, OpKind.REDUCE, OpKind.GATHER)
 placements = st.text(MACHINES, min_size=1, max_size=5)

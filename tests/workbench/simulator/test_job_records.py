@@ -13,6 +13,8 @@ from frogzmq.core.events import Received
 from frogzmq.wire.messages.connections import Hello
 from frogzmq.wire.messages.jobs import JobFormed, JobRecordMessage, ParticipantGone
 
+pytestmark = pytest.mark.integration
+
 
 def holders(cluster: PairedCluster, job: str, owner: str) -> str:
     """Return the names of the running machines that hold the owner's record of the job."""

@@ -111,6 +111,7 @@ def test_new_rounds_form_after_a_machine_fails_and_after_it_returns() -> None:
     jobs.world.run(lambda: jobs.in_one_round("ABC"), limit_s=10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(12))
 def test_survivors_agree_on_their_rounds_after_a_failure_during_rendezvous(seed: int) -> None:
     rng = random.Random(seed)
@@ -190,6 +191,7 @@ class FaultInjector:
             assert rounds.setdefault(message.round, message.participants) == message.participants
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10))
 def test_all_machines_converge_to_one_round_after_random_faults(seed: int) -> None:
     injector = FaultInjector(seed)

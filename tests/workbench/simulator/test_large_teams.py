@@ -103,6 +103,7 @@ def test_a_long_wait_is_logged_as_a_count_and_a_few_names() -> None:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("with_machine", [False, True], ids=["killed", "powered off"])
 @pytest.mark.parametrize("size", [12, pytest.param(100, marks=[pytest.mark.soak, pytest.mark.timeout(900)])])
 def test_a_team_loses_a_quarter_and_regains_it(size: int, with_machine: bool) -> None:

@@ -314,6 +314,7 @@ def test_receive_fails_if_an_offer_arrives_after_the_sender_closed_the_group(see
     assert recv not in cluster.messages.received
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_ranks_leaving_at_any_time_cause_no_hangs_or_leaks(data: st.DataObject) -> None:

@@ -65,6 +65,7 @@ def flip_bit_after_reduction(cluster: Cluster, name: str, op: int) -> None:
     plane.reduce = faulty  # type: ignore[method-assign]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("verify", [False, True])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 @pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 2, 3]], ids=str)  # Ranks per machine.

@@ -108,6 +108,7 @@ class Office(Cluster):
         return seconds
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("in_job", [False, True], ids=["idle", "in a job"])
 @pytest.mark.parametrize("outage_s", [0, 3, 14, 70])
 def test_machine_with_a_new_address_reconnects_within_seconds(outage_s: float, in_job: bool) -> None:

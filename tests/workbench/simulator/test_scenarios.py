@@ -66,6 +66,7 @@ def test_command_lists_and_runs_scenarios_and_checks_expectations(tmp_path: Path
     assert "vs. first" in text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("peers", [2, 3, 10, 60])
 def test_all_peers_learn_of_joins_and_departures(peers: int) -> None:
     report = Simulation(load_scenario("birth").with_peers(peers)).run()

@@ -17,6 +17,8 @@ from frogzmq.wire.messages.groups import GroupOptions
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 
+pytestmark = pytest.mark.integration
+
 SIZE = 3 << 20
 
 
@@ -66,6 +68,14 @@ def run(cluster, descriptor):
 
 
 # ------------------------------------------------------------------------------------------ traffic
+@pytest.mark.table(
+    "simulations",
+    in_ci=[
+        "aabb-all_reduce(SUM) of float32[786432]-{}-1",
+        "abab-all_reduce(SUM) of float32[786432]-{}-1.5",
+        "aaabbb-broadcast of float32[786432] root 4-{}-1",
+    ],
+)
 @pytest.mark.parametrize(
     ("sites", "descriptor", "options", "copies"),
     [
@@ -268,6 +278,7 @@ def check_random_run(seed, dtype, reduce, order):
             assert isinstance(cluster.errors[rank], RankLost), f"seed {seed!r}"
 
 
+@pytest.mark.table("simulations", in_ci=["float32-SUM", "bfloat16-AVG", "float16-MAX", "int64-SUM"])
 @pytest.mark.parametrize("cell", cells(), ids=cell_id)
 def test_results_have_the_bits_of_the_flat_plan(cell):
     for order in Order:
@@ -282,6 +293,7 @@ def test_results_have_the_bits_of_the_flat_plan_with_many_seeds(cell):
             check_random_run(f"{cell_id(cell)} {order} {seed}", *cell, order)
 
 
+@pytest.mark.table("simulations", in_ci=["bfloat16-SUM", "float16-AVG", "float8_e5m2-SUM", "complex32-SUM"])
 @pytest.mark.parametrize("cell", cells("half", "quarter", "complex"), ids=cell_id)
 def test_prefix_of_a_narrow_dtype_is_not_rounded(cell, monkeypatch):
     """A site sends a prefix of float8 only if it has more than four parts. The span has several blocks."""

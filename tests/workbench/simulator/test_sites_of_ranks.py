@@ -28,6 +28,7 @@ def test_ranks_of_a_group_without_sites_receive_no_message():
     assert cluster.sites == {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(5))
 def test_all_ranks_know_the_same_sites_when_a_small_operation_completes(seed, monkeypatch):
     rng = random.Random(seed)

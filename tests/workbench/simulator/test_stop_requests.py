@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 from support.cluster_life import PairedCluster, Process
 
 from frogzmq.core.effects import Send
@@ -35,6 +36,7 @@ def requesters(member: Process) -> set[str]:
     return {notice.requester for notice in member.received(TeamStopNotice)}
 
 
+@pytest.mark.integration
 def test_every_member_is_reached_without_a_full_mesh_and_no_state_remains() -> None:
     cluster = PairedCluster(14)
     cluster.world.advance(150)

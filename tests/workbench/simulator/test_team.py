@@ -39,6 +39,7 @@ def run_seeds(seeds: range, unequal: bool = False) -> None:
     assert totals["finished"] > 2 * len(seeds)
 
 
+@pytest.mark.integration
 def test_random_faults() -> None:
     run_seeds(range(12))
 
@@ -50,6 +51,7 @@ def test_a_thousand_seeds(first: int) -> None:
     run_seeds(range(first, first + 250))
 
 
+@pytest.mark.integration
 def test_random_faults_with_followers() -> None:
     run_seeds(range(4), unequal=True)
 
@@ -105,6 +107,7 @@ def finish(team: SimTeam) -> None:
     assert sum(each.machine.roster.status.leader for each in team.members.values()) == 1
 
 
+@pytest.mark.integration
 def test_the_largest_fully_connected_set_continues() -> None:
     team = start_team("ABCDE")
     team.cut([("A", "B"), ("A", "C")], 40)
@@ -116,6 +119,7 @@ def test_the_largest_fully_connected_set_continues() -> None:
     finish(team)
 
 
+@pytest.mark.integration
 def test_all_members_finish_although_two_never_reach_each_other_again() -> None:
     team = start_team("ABC")
     team.cut([("A", "B")], 1e6)
@@ -123,6 +127,7 @@ def test_all_members_finish_although_two_never_reach_each_other_again() -> None:
     assert len({each.history for each in team.members.values()}) == 1
 
 
+@pytest.mark.integration
 def test_a_stuck_loader_is_dropped_after_a_minute_and_rejoins() -> None:
     team = start_team("ABC", timeout_s=1800)
     stuck = team.on_host("A")
@@ -178,6 +183,7 @@ def test_a_follower_works_again_once_its_link_is_fast(monkeypatch: pytest.Monkey
     assert sum("to measure whether" in line for line in follower.log) == 2
 
 
+@pytest.mark.integration
 def test_a_follower_that_saves_nothing_follows_less_and_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimMember, "_upload_s", lambda *_: 2.0)  # the link of C only seems to be the cause
     team = start_with_followers()
