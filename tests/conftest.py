@@ -192,12 +192,8 @@ def own_pool() -> Iterator[Pool]:
     pool.close()
 
 
-@pytest.fixture
-def one_thread():
+@pytest.fixture(scope="session", autouse=True)
+def one_thread() -> None:
     """Limit torch to one thread, as in a rank. On a busy machine, further threads make small tensors slow."""
-    import torch
-
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(threads)
+    if torch := sys.modules.get("torch"):  # the test modules have been imported by now
+        torch.set_num_threads(1)

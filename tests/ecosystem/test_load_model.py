@@ -33,7 +33,6 @@ from frogzmq.streaming.omitted import omit_streamed, restore_streamed
 from frogzmq.streaming.tensor import StreamedTensor, streams_of
 
 pytestmark = [
-    pytest.mark.usefixtures("one_thread"),
     pytest.mark.integration,
     pytest.mark.ecosystem,
     pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad"),

@@ -40,7 +40,6 @@ from frogzmq import Checkpoint, ConfigError, Team
 from frogzmq.streaming.omitted import omit_streamed, omitting_streamed, restore_streamed
 
 pytestmark = [
-    pytest.mark.usefixtures("one_thread"),
     pytest.mark.integration,
     pytest.mark.torch,
     pytest.mark.ecosystem,

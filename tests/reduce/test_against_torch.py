@@ -10,7 +10,7 @@ from frogzmq.reduce.kernels import NARROW_DTYPES, reduce_into
 from frogzmq.types import DType, ReduceOp, dtype_of
 
 torch = pytest.importorskip("torch")
-pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.torch]
+pytestmark = pytest.mark.torch
 NUMEL = 4099
 
 
