@@ -1,7 +1,7 @@
 # Every target creates .venv if it is missing. Only Python 3.10 or later is needed:
 #   make demo PYTHON=/path/to/python3.12     uses another interpreter for the new .venv
 #   make test ARGS='-k wire'                 passes arguments to the command
-#   make test JOBS=4                         runs that many test files at a time (default: 2, and 3 for integration and portable)
+#   make test JOBS=4                         runs that many test files at a time (default: one per core, up to 8)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
 #   make exhaustive TABLES=merges            runs the cases of one table that CI leaves out (see CONTRIBUTING.md)
 #   make platforms ARGS=windows              runs one job: arm64, windows, versions, lowest, transformers, slurm, ray or programs
@@ -17,6 +17,8 @@ PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" if sys.versio
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile $(PINS)
 # pip would compile on one core, including the packages' own tests. Like pip, this ignores files that do not compile.
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
+# At most 8, because each pytest worker collects all tests and imports torch.
+CORES = $$($(BIN)/python -c 'from frogzmq.platform.processes import usable_cpu_count; print(min(usable_cpu_count(), 8))')
 STAMP = $(VENV)/.frogzmq-installed
 ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
 DOCS = $(VENV)/.frogzmq-docs
@@ -28,11 +30,12 @@ demo: $(STAMP)
 
 # CONTRIBUTING.md describes the three tiers of tests: test, integration and soak.
 test: $(STAMP)
-	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile --tier=first $(ARGS)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),$(CORES)) --dist loadfile --tier=first $(ARGS)
 
 # Runs failed tests once more, and lists those that pass then in a file that is named after the target.
 FLAKY = build/flaky/$@.txt
-WITH_RETRY = -n $(or $(JOBS),3) --dist loadfile --retry-failed=$(FLAKY)
+# These tests also wait for processes, so one more worker keeps the cores busy.
+WITH_RETRY = -n $(or $(JOBS),$$(($(CORES) + 1))) --dist loadfile --retry-failed=$(FLAKY)
 
 integration: $(ECOSYSTEM)
 	@rm -f $(FLAKY)
@@ -81,7 +84,7 @@ wheel: $(STAMP)
 	PATH="$(WHEEL_BIN):$$PATH" sh tools/platforms/installed.sh
 
 exhaustive: $(ECOSYSTEM)
-	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile --exhaustive -m 'exhaustive or hypothesis' \
+	@$(BIN)/python -m pytest -n $(or $(JOBS),$(CORES)) --dist loadfile --exhaustive -m 'exhaustive or hypothesis' \
 	  $(addprefix --table=,$(TABLES)) $(ARGS)
 
 NEWEST = $(PLATFORMS_CACHE)/unpinned
