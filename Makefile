@@ -42,6 +42,9 @@ integration: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest $(WITH_RETRY) --tier=integration $(ARGS)
 	@$(MAKE) --no-print-directory portable
 
+# These simulate a worker's decisions in virtual time. Its other tests cover its files and processes.
+WORKER_SIMULATIONS = %simulation.py %/test_health.py %/test_lifecycle.py %/test_placement.py %/test_retries.py
+PORTABLE_WORKER_TESTS = $(filter-out $(WORKER_SIMULATIONS),$(wildcard tests/remote/worker/test_*.py))
 # The tests of everything that differs between the implementations, from polling to a team that loses a member.
 PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/test_arena.py \
 	tests/daemon/transport tests/daemon/monitoring/test_published.py tests/daemon/ranks/test_disconnects.py \
@@ -49,7 +52,7 @@ PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/tes
 	tests/client/test_client.py tests/backend/collectives/test_bitwise_results.py tests/backend/collectives/test_p2p.py \
 	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_real_processes.py \
 	tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
-	tests/store/test_disk.py tests/store/test_checkout.py tests/remote/worker tests/remote/test_snapshots.py \
+	tests/store/test_disk.py tests/store/test_checkout.py $(PORTABLE_WORKER_TESTS) tests/remote/test_snapshots.py \
 	tests/streaming/test_files.py tests/streaming/test_stream.py tests/daemon/test_workers.py
 
 portable: $(STAMP)
