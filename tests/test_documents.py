@@ -114,6 +114,7 @@ def test_the_readme_shows_what_watching_contributions_prints(tmp_path: Path) -> 
         assert f"rank {rank}: {digest[:16]}" in output
 
 
+@pytest.mark.table("commands", in_ci=["2-2"])
 @pytest.mark.integration
 @pytest.mark.slow
 @pytest.mark.timeout(300)

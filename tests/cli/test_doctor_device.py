@@ -58,6 +58,7 @@ def results(output: str) -> list[str]:
     return [" ".join(each) for each in re.findall(r"^(ok|BAD) +(\w+):", output, re.MULTILINE)]
 
 
+@pytest.mark.table("commands", in_ci=["False-asynchronous"])
 @device.required
 @pytest.mark.parametrize(("like_mps", "copies"), [(False, "asynchronous"), (True, "blocking")])
 def test_a_working_device_passes_without_using_the_running_peer(
@@ -75,6 +76,7 @@ def test_a_working_device_passes_without_using_the_running_peer(
     assert not (tmp_path / "runtime").exists()
 
 
+@pytest.mark.table("commands")
 @device.required
 def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callable[[str], None]) -> None:
     install("device.Event.synchronize = lambda self: None")
@@ -84,6 +86,7 @@ def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callab
     assert "bug report" in output
 
 
+@pytest.mark.table("commands")
 @device.required
 @pytest.mark.parametrize(
     ("like_mps", "fault", "finding"),
@@ -109,6 +112,7 @@ def test_a_crash_of_the_second_process_is_reported(tmp_path, install):
     assert "| out of memory" in output
 
 
+@pytest.mark.table("commands")
 @device.required
 def test_a_crash_is_reported(tmp_path: Path, install: Callable[[str], None]) -> None:
     install("device.Event.synchronize = lambda self: (print('driver error', flush=True), os._exit(7))")

@@ -62,6 +62,7 @@ def run(tmp_path, peers, script, *options):
     return codes, [(tmp_path / f"out{number}").read_text() for number in range(len(peers))]
 
 
+@pytest.mark.table("commands", in_ci=["raise ValueError('bad batch')-1-rank 1 on a exited with code 1"])
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("failure", "code", "cause"),
@@ -78,6 +79,7 @@ def test_the_rank_that_fails_first_is_named(fleet, tmp_path, failure, code, caus
     assert codes == [code]
 
 
+@pytest.mark.table("commands")
 @pytest.mark.linux
 def test_a_rank_that_has_finished_is_not_blamed(fleet, tmp_path):
     script = FAILS.replace("FAILURE", "sys.exit(0)").replace("dist.all_reduce(torch.ones(1))", "sys.exit(3)")
@@ -94,6 +96,7 @@ def test_the_rank_that_fails_first_is_named_on_the_other_machine_too(fleet, tmp_
         assert "failed (rank 1 on b exited with code 1)" in output
 
 
+@pytest.mark.table("commands", in_ci=['-Call init_process_group("frogzmq")'])
 @pytest.mark.parametrize(
     ("prepare", "advice"),
     [
@@ -117,6 +120,7 @@ def test_ranks_warn_once_if_they_train_alone(fleet, tmp_path, prepare, advice):
     assert advice in output
 
 
+@pytest.mark.table("commands")
 def test_a_process_group_after_the_import_is_refused_with_the_remedy(fleet, tmp_path):
     script = STEP.replace("PREPARE", f"{HIDE}; {INIT}")
     codes, (output,) = run(tmp_path, [fleet.start()], script, "--nproc-per-node", "2")

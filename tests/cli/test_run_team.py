@@ -111,6 +111,7 @@ def assert_checkpoint_is_completed(launcher, directory, code):
     assert frogzmq.Checkpoint(directory / "run").load().position.step == 3
 
 
+@pytest.mark.table("commands", in_ci=["SIGTERM"])
 @pytest.mark.parametrize(
     ("options", "signum", "code"),
     [
@@ -127,6 +128,7 @@ def test_a_slow_checkpoint_is_completed(runtime, tmp_path, options, signum, code
         assert_checkpoint_is_completed(launcher, tmp_path, code)
 
 
+@pytest.mark.table("commands", in_ci=["terminal"])
 @pytest.mark.parametrize("sender", ["terminal", "scheduler"])
 def test_a_member_that_is_a_child_completes_its_checkpoint(runtime, tmp_path, sender):
     with launch(runtime, tmp_path, "--nnodes", "1:4", script="parent.py") as launcher:
@@ -149,6 +151,7 @@ def test_a_member_that_has_already_left_its_team_completes_its_checkpoint(runtim
         assert_checkpoint_is_completed(launcher, tmp_path, EXIT_INTERRUPTED)
 
 
+@pytest.mark.table("commands", in_ci=["second Ctrl-C"])
 @pytest.mark.parametrize("ending", ["second Ctrl-C", "time limit"])
 def test_a_checkpoint_that_never_ends_does_not_block_the_launcher(runtime, tmp_path, ending):
     with launch(runtime, tmp_path, grace_s=1.0 if ending == "time limit" else 600.0) as launcher:

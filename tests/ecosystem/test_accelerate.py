@@ -314,6 +314,7 @@ def take_over_and_die(script, directory):
     return script(checkpoint=checkpoint, disturb=disturb)
 
 
+@pytest.mark.table("trainers")
 def test_adamw_in_bfloat16_survives_a_late_leader_and_the_loss_of_all_members(members, tmp_path):
     flags = Flags(tmp_path)
     script = partial(train, flags, adam=True, mixed_precision="bf16")

@@ -89,6 +89,7 @@ def train_with_lightning(directory):
     module.model.save_pretrained(directory / "adapter")
 
 
+@pytest.mark.table("merges", in_ci=["train_with_trl"])
 @pytest.mark.parametrize("script", [train_with_trl, save_with_accelerate, train_with_lightning])
 def test_a_merged_model_stops_where_the_trained_one_did(members, tmp_path, caplog, script):
     save_model(tmp_path / "base")

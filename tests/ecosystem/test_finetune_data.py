@@ -278,6 +278,7 @@ def test_members_get_the_same_samples_whatever_their_paths_line_ends_and_caches(
     assert all(view == views[0] for view in views)
 
 
+@pytest.mark.table("data", in_ci=["rows.jsonl"])
 @pytest.mark.parametrize("name", large_data.NAMES)
 def test_readers_hold_a_small_part_of_a_file(training_data, tmp_path, name):
     import tracemalloc

@@ -92,6 +92,7 @@ def train_in_four_bits(directory):
     assert trainer.processing_class.decode(labels) == "A<end>"
 
 
+@pytest.mark.table("data")
 @pytest.mark.skipif(not find_spec("bitsandbytes"), reason="bitsandbytes is not installed")
 def test_the_example_trains_on_completions_in_four_bits(members, tmp_path):
     run_in_member(members, train_in_four_bits, tmp_path)
@@ -131,6 +132,7 @@ def resume_runs(directory):
     assert run_example("text.txt --steps 2 --resume").state.global_step == 2
 
 
+@pytest.mark.table("data")
 def test_a_run_resumes_only_on_its_samples_and_the_error_names_the_option(members, tmp_path):
     log = run_in_member(members, resume_runs, tmp_path)
     assert log.count("To resume it, add --paragraphs.") == 1

@@ -106,6 +106,7 @@ def push_at_end(directory, during_upload):
     return directory
 
 
+@pytest.mark.table("trainers")
 def test_a_survivor_saves_the_model_and_says_that_it_has_not_uploaded_it(members, tmp_path):
     team = members.start(*[partial(push_at_end, tmp_path / name, crash) for name in "ab"])
     members.finish()
@@ -135,6 +136,7 @@ def train_without_token(directory):
     trainer.push_to_hub()
 
 
+@pytest.mark.table("trainers")
 def test_only_an_upload_that_the_script_requests_raises(members, tmp_path):
     (member,) = members.start(partial(train_without_token, tmp_path / "out"))
     members.finish()

@@ -322,6 +322,7 @@ def test_adamw_with_bf16_reaches_the_held_out_loss_of_a_single_process(members, 
     assert validated == [8, 15] * 4  # at the end of the steps that contain the batches 7 and 15
 
 
+@pytest.mark.table("trainers")
 def test_training_resumes_after_all_members_were_killed(members, tmp_path):
     run = partial(member, tmp_path, max_epochs=3)
     killed = members.start(*(partial(run, faults="hangs", disk=disk) for disk in "ab"))
@@ -561,6 +562,7 @@ def save_every_fourth_step(directory):
     return trainer.global_step, trainer.current_epoch
 
 
+@pytest.mark.table("trainers")
 def test_diloco_saves_once_every_n_train_steps(members, tmp_path):
     directory = tmp_path / "models"
     assert values_of(members, *members.start(partial(save_every_fourth_step, directory))) == [(9, 3)]

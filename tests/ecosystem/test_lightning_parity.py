@@ -203,6 +203,7 @@ def run_cli_variants(directory):
     return [*results, result], run_cli("--trainer.logger=false", f"--trainer.default_root_dir={os.getpid()}")
 
 
+@pytest.mark.table("trainers")
 def test_lightning_cli_creates_the_strategy_and_saves_one_configuration(members, tmp_path):
     strategy = f"{{class_path: {STRATEGY}, init_args: {{whole_batches: true, nnodes: '1:8'}}}}"
     (tmp_path / "team.yaml").write_text(f"trainer: {{logger: false, strategy: {strategy}}}")

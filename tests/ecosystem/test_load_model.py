@@ -96,6 +96,7 @@ def results(model, architecture="llama", autocast=False, where="cpu"):
         return passes, model.eval().generate(input_ids=batch["input_ids"], **options).logits
 
 
+@pytest.mark.table("models", in_ci=["llama-plain", "qwen3-NF4 with DoRA", "gpt2-autocast"])
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_gradients_and_generated_logits_equal_the_ordinary_ones(saved, architecture, variant):
@@ -127,6 +128,7 @@ def resize_embeddings(model):
     return add_adapter(model)
 
 
+@pytest.mark.table("models", in_ci=["kbit training"])
 @pytest.mark.parametrize(
     ("architecture", "prepare", "options"),
     [
@@ -197,6 +199,7 @@ def train_dpo(model, directory):
     return {name: each.detach() for name, each in trainer.model.named_parameters() if each.requires_grad}
 
 
+@pytest.mark.table("models")
 def test_dpo_trainer_trains_the_ordinary_adapter_and_plain_peft_loads_it(saved, tmp_path):
     from peft import PeftModel
 
@@ -284,6 +287,7 @@ def test_cast_beyond_the_budget_causes_one_warning(saved, caplog, architecture, 
     assert not any(module._forward_pre_hooks for module in model.model.layers)
 
 
+@pytest.mark.table("models")
 def test_model_that_fits_can_be_copied_compiled_and_freed(saved):
     model = load_streamed(saved(), max_memory=None)
     expected = model(**make_batch()).logits.detach()
@@ -317,6 +321,7 @@ def save_pickle(source, directory):
     torch.save(load_ordinary(source).state_dict(), directory / "pytorch_model.bin")
 
 
+@pytest.mark.table("models", in_ci=["copytree-options0-False", "copytree-options3-True"])
 @pytest.mark.parametrize(
     ("save", "options", "is_copied"),
     [

@@ -138,6 +138,7 @@ def directory(members, tmp_path):
     return tmp_path
 
 
+@pytest.mark.table("models")
 def test_qlora_accepts_another_vector_width_and_names_a_different_bf16(members, directory):
     member = partial(train, qlora, directory)
     first = start_and_wait(members, member)
@@ -173,6 +174,7 @@ def test_an_offloaded_model_is_refused_with_advice(members, directory, module):
     assert 'device_map={"": 0}' in member.error
 
 
+@pytest.mark.table("models")
 def test_an_offloaded_reference_model_works_unless_it_must_be_shared(members, directory):
     member = partial(train, offloaded_reference, directory)
     first = start_and_wait(members, member)

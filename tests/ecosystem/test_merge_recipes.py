@@ -308,6 +308,9 @@ def distance(values, expected):
     return float((values - expected).norm() / expected.norm())
 
 
+@pytest.mark.table(
+    "merges", in_ci=["LoRA-True", "LoRA-False", "stored in NF4-True", "frozen new tokens-True"]
+)
 @pytest.mark.parametrize(("name", "is_recorded"), CASES)
 def test_the_merged_model_is_the_trained_model(tmp_path, name, is_recorded):
     import peft

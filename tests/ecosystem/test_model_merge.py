@@ -61,6 +61,7 @@ def adapted(tmp_path):
     )
 
 
+@pytest.mark.table("merges", in_ci=["llama-{'task_type': 'CAUSAL_LM'}", "moe-{}"])
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -281,6 +282,7 @@ def test_merge_omits_ignored_tensors_that_are_quantized(tmp_path, caplog):
     assert {tensor.dtype for tensor in stored_tensors(tmp_path / "merged").values()} == {torch.bfloat16}
 
 
+@pytest.mark.table("merges")
 def test_merge_quantizes_only_on_request_and_only_once(tmp_path, adapted, caplog):
     adapted.merge_and_unload().save_pretrained(tmp_path / "exact")
     expected = auto_class("llama").from_pretrained(
@@ -297,6 +299,7 @@ def test_merge_quantizes_only_on_request_and_only_once(tmp_path, adapted, caplog
     assert "can undo the training" in caplog.text
 
 
+@pytest.mark.table("merges", in_ci=["False"])
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_merge_runs_custom_code_only_if_it_is_trusted(tmp_path, monkeypatch, is_recorded):
     from frogzmq.integrations.adapter_record import record_with_adapters
@@ -333,6 +336,7 @@ def test_merge_infers_the_end_of_a_turn_and_warns_about_what_it_cannot_know(tmp_
     )
 
 
+@pytest.mark.table("merges")
 @pytest.mark.skipif(not find_spec("sentence_transformers"), reason="needs sentence-transformers")
 def test_a_merged_sentence_transformer_has_the_same_embeddings(tmp_path):
     from peft import LoraConfig

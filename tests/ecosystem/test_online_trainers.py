@@ -188,6 +188,7 @@ def test_a_join_and_a_kill_give_the_stock_result_and_replays_generate_nothing(me
     assert_same(late, reference, ("epoch",))
 
 
+@pytest.mark.table("trainers")
 def test_many_rewards_with_long_names_are_logged_and_evaluated_as_in_one_process(members, tmp_path):
     team, reference = run_with_reference(members, tmp_path, rewards=20, eval_strategy="steps", eval_steps=5)
     assert len(reference.value["history"][0]) > 60
@@ -211,12 +212,14 @@ def note_evaluation_seed(directory):
     train_member(directory, max_steps=1, eval_strategy="steps", eval_steps=1)
 
 
+@pytest.mark.table("trainers")
 def test_members_evaluate_with_different_random_numbers(members, tmp_path):
     team = members.start(*[partial(note_evaluation_seed, tmp_path)] * 2)
     members.finish()
     assert len({member.notes[1] for member in team}) == 2
 
 
+@pytest.mark.table("trainers")
 def test_the_summary_has_the_rewards_since_the_last_log_entry(members, tmp_path):
     team, reference = run_with_reference(members, tmp_path, logging_steps=4)
     assert {"train_loss", "reward"} <= reference.value["history"][2].keys()
@@ -224,6 +227,7 @@ def test_the_summary_has_the_rewards_since_the_last_log_entry(members, tmp_path)
         assert_same(member, reference)
 
 
+@pytest.mark.table("trainers")
 def test_a_stream_with_two_generation_batches_per_step(members, tmp_path):
     team, reference = run_with_reference(members, tmp_path, is_stream=True, steps_per_generation=1)
     for member in team:
@@ -250,6 +254,7 @@ def train_without_trackio_run(directory, **arguments):
         return train_member(directory, **arguments)
 
 
+@pytest.mark.table("trainers")
 def test_with_one_prompt_per_step_the_team_says_so_once_and_logs_the_completions(members, tmp_path):
     parquet = pytest.importorskip("pyarrow.parquet")
     arguments = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 1, "log_completions": True}
@@ -277,6 +282,7 @@ def train_with_unnamed_rewards(function, directory):
     return function(directory, max_steps=2, log_completions=True, eval_strategy="steps", eval_steps=2)
 
 
+@pytest.mark.table("trainers")
 def test_rewards_may_share_a_name_and_log_columns_only_at_times(members, tmp_path):
     team = members.start(*[partial(train_with_unnamed_rewards, train_member, tmp_path / "team")] * 2)
     (reference,) = members.start(partial(train_with_unnamed_rewards, train_alone, tmp_path / "stock"))
@@ -291,6 +297,7 @@ def crash_after_checkpoint(directory, team):
         crash()
 
 
+@pytest.mark.table("trainers")
 def test_a_run_resumes_from_its_own_checkpoint_and_from_a_stock_one(members, tmp_path):
     saving = {"save_strategy": "steps", "save_steps": 6}
     own = tmp_path / "own"
@@ -307,6 +314,7 @@ def test_a_run_resumes_from_its_own_checkpoint_and_from_a_stock_one(members, tmp
         assert member.notes[0]["step"] == 6
 
 
+@pytest.mark.table("trainers")
 @pytest.mark.parametrize(
     "changes", [{"temperature": 0.5}, {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 4}]
 )
@@ -354,6 +362,7 @@ def check_refusals(directory):
     assert train(prepare_trainer(trainer, exchange=DiLoCo(trainer.model, every=2)))["update"].any()
 
 
+@pytest.mark.table("trainers")
 def test_unsupported_settings_are_refused_with_the_remedy(members, tmp_path):
     (member,) = members.start(partial(check_refusals, tmp_path))
     members.finish()
@@ -372,6 +381,7 @@ def run_example(directory):
     runpy.run_path(str(ROOT / "examples" / "grpo.py"), run_name="__main__")
 
 
+@pytest.mark.table("trainers")
 def test_the_example_saves_an_adapter_and_prints_its_rewards(members, tmp_path):
     (member,) = members.start(partial(run_example, tmp_path))
     members.finish()

@@ -72,6 +72,7 @@ def test_a_requeued_trainer_resumes_and_another_job_starts_a_new_run(members, tm
     assert run(members, train, tmp_path, JOB | {"SLURM_JOB_ID": "8"}).notes[0] == 1
 
 
+@pytest.mark.table("trainers")
 def test_a_task_that_starts_after_the_end_loads_the_final_state(members, tmp_path):
     first, late = (run(members, train, tmp_path, task(n), save_strategy="no", job="digits") for n in (0, 1))
     assert late.notes == []
@@ -122,6 +123,7 @@ def fit(directory, requeues_at=None, is_member=True):
     return module.layer.weight.detach()
 
 
+@pytest.mark.table("trainers")
 def test_lightnings_automatic_requeue_resumes_the_team(members, tmp_path):
     stock = run(members, fit, tmp_path, is_member=False)
     first = run(members, fit, tmp_path, requeues_at=3)

@@ -75,6 +75,7 @@ def assert_like_stock(members, stock):
     assert (members[0].value - stock.value).norm() < 1e-3 * stock.value.norm()
 
 
+@pytest.mark.table("trainers", in_ci=["split"])
 @pytest.mark.parametrize("create", [trainers.lora, trainers.loss_function], ids=["split", "whole"])
 def test_the_first_step_does_not_wait_for_a_far_slower_member(members, tmp_path, create):
     script = partial(train, create, tmp_path, hold_at=2)
@@ -111,6 +112,7 @@ def start_machines(tmp_path):
         yield start
 
 
+@pytest.mark.table("trainers")
 @pytest.mark.netns
 @pytest.mark.parametrize("are_killed", [False, True], ids=["together", "alone"])
 def test_a_follower_ends_with_the_stock_adapter(start_machines, tmp_path, are_killed):

@@ -344,6 +344,19 @@ def test_the_table_has_every_loss_of_grpo(processes):
     assert {f"GRPOTrainer-{loss}" for loss in losses - {"dapo"}} <= TABLE.keys()
 
 
+@pytest.mark.table(
+    "trainers",
+    in_ci=[
+        "SFTTrainer-1",
+        "SFTTrainer-3",
+        "DPOTrainer-3",
+        "GRPOTrainer-3",
+        "causal-lm-3",
+        "masked-lm-3",
+        "image-resnet-3",
+        "lora-1",
+    ],
+)
 @pytest.mark.parametrize("accumulation", [1, ACCUMULATION])
 @pytest.mark.parametrize("name", TABLE)
 def test_two_members_train_like_the_stock_trainer(processes, tmp_path, name, accumulation):

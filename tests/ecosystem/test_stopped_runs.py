@@ -87,6 +87,7 @@ def test_a_time_limit_on_one_member_resumes_as_the_stock_trainer_does(members, t
         torch.testing.assert_close(member.value, stock.value)
 
 
+@pytest.mark.table("trainers")
 def test_a_second_train_continues_after_early_stopping(members, tmp_path):
     script = partial(train, resumes=[None, True], hook=id, patience=2)
     stock = run(members, script, tmp_path / "stock", is_member=False)
@@ -106,6 +107,7 @@ def test_only_the_teams_own_stop_is_final(members, tmp_path, hook, steps):
     assert run(members, train, tmp_path, [None, True], hook, checkpoint=tmp_path / "own").notes == steps
 
 
+@pytest.mark.table("trainers")
 def test_a_late_task_does_not_continue_but_another_array_does(members, tmp_path):
     for array, index, steps in [("68", "0", [1, 2]), ("68", "1", []), ("69", "0", REST)]:
         env = {"SLURM_JOB_ID": array + index, "SLURM_ARRAY_JOB_ID": array, "SLURM_ARRAY_TASK_ID": index}
@@ -142,6 +144,7 @@ def fit(directory, is_member):
     return module.layer.weight.detach()
 
 
+@pytest.mark.table("trainers")
 def test_lightning_continues_once_max_time_is_raised(members, tmp_path):
     stock, member = (run(members, fit, tmp_path, is_member) for is_member in (False, True))
     assert member.notes == stock.notes == [2, 2, 4]

@@ -139,6 +139,7 @@ def check_training(train, script, steps, *finished):
 
 
 # -------------------------------------------------------------------------------------------- unequal members
+@pytest.mark.table("models", in_ci=["float"])
 @pytest.mark.parametrize("four_bits", [False, True], ids=["float", "nf4"])
 def test_members_with_different_budgets_equal_the_stock_trainer(scripted, script, four_bits):
     script = replace(script, four_bits=four_bits)
@@ -152,6 +153,7 @@ def test_members_with_different_budgets_equal_the_stock_trainer(scripted, script
     assert_close(team[0].value.adapter, adapter_of(stock.model))
 
 
+@pytest.mark.table("models", in_ci=["plain_loop-False-2"])
 @pytest.mark.parametrize(
     ("train", "four_bits", "survivor"),
     [
@@ -185,6 +187,7 @@ def test_diloco_equals_a_single_process_if_its_only_merge_changes_nothing(script
     check_training(train, script, member.notes, member)
 
 
+@pytest.mark.table("models")
 def test_diloco_members_with_different_budgets_agree_after_a_kill(scripted, script):
     train = partial(plain_loop, diloco={"every": 2})
     script = replace(script, epochs=2)
@@ -231,6 +234,7 @@ CASES = [
 ]
 
 
+@pytest.mark.table("models", in_ci=["plain_loop-cast"])
 @pytest.mark.parametrize(("train", "name"), CASES)
 def test_a_member_joins_and_replays_without_reading_weights(scripted, script, train, name):
     script = replace(variant(script, name), evaluates_at=2)
@@ -252,6 +256,7 @@ def test_a_member_joins_and_replays_without_reading_weights(scripted, script, tr
     assert_only_passes_read(joiner, name)
 
 
+@pytest.mark.table("models", in_ci=["plain_loop-cast"])
 @pytest.mark.parametrize(("train", "name"), CASES)
 def test_a_run_resumes_with_any_budget_without_reading_weights(scripted, script, train, name):
     script = variant(script, name)
@@ -365,6 +370,7 @@ def with_hooks(script):
     return Module
 
 
+@pytest.mark.table("models")
 @pytest.mark.filterwarnings("ignore:The dirpath has changed")
 def test_lightning_without_a_team_saves_and_loads_its_checkpoints(script):
     batches = [[*range(BATCH)], [*range(BATCH, 2 * BATCH)]]

@@ -173,6 +173,7 @@ def lose_the_leader(script):
     return wandb_marks()
 
 
+@pytest.mark.table("trainers", in_ci=["with_transformers"])
 @each_script
 def test_a_new_leader_without_a_login_trains_on_and_later_continues_the_run(members, tmp_path, script):
     both = members.start(*[partial(in_directory, tmp_path, lose_the_leader, script)] * 2)
@@ -206,6 +207,7 @@ def train_repeatedly(script):
     return first, second, own, wandb_marks()
 
 
+@pytest.mark.table("trainers", in_ci=["with_lightning"])
 @each_script
 def test_each_training_is_one_run(alone, script):
     member = alone(train_repeatedly, script)
@@ -289,6 +291,7 @@ def fill_the_disk(script):
     return wandb_marks()
 
 
+@pytest.mark.table("trainers", in_ci=["with_accelerate"])
 @each_script
 def test_tensorboard_recovers_from_a_full_disk(alone, tmp_path, script):
     member = alone(fill_the_disk, script)

@@ -149,6 +149,7 @@ def with_assigned_method(name, style, directory):
     return trainer
 
 
+@pytest.mark.table("trainers", in_ci=["compute_loss-wraps"])
 @pytest.mark.parametrize(
     ("name", "style"),
     [
@@ -165,6 +166,7 @@ def test_a_method_assigned_to_the_trainer_class_selects_whole_batches(members, t
     assert sorted(len(steps_of(member)[0]["own"]) for member in team) == [3, 6]
 
 
+@pytest.mark.table("trainers")
 def test_idle_members_and_different_batch_sizes_are_explained(members, tmp_path):
     large = partial(
         make_trainer, max_steps=8, per_device_train_batch_size=12, gradient_accumulation_steps=1, **SGD
@@ -223,6 +225,7 @@ def with_moving_teacher(directory):
     return trainer
 
 
+@pytest.mark.table("trainers")
 @pytest.mark.parametrize("build", [with_moving_reference, with_moving_teacher])
 def test_a_joining_member_gets_a_module_that_follows_the_model(members, tmp_path, build):
     (first,) = start(members, build, tmp_path, "a", waits={5: 2})
@@ -282,6 +285,7 @@ def with_freezing_step(directory):
     return make_trainer(directory, kind=Freezing, gradient_accumulation_steps=1, max_steps=7, **SGD)
 
 
+@pytest.mark.table("trainers")
 def test_an_idle_member_follows_a_training_step_that_freezes_a_layer(members, tmp_path):
     team = start(members, with_freezing_step, tmp_path)
     assert_same_run(finished(members, *team), stock(members, with_freezing_step, tmp_path))
@@ -317,6 +321,7 @@ def test_a_stock_checkpoint_continues_on_a_team(members, tmp_path):
     assert "ignore_data_skip has no effect" in last.log
 
 
+@pytest.mark.table("trainers")
 def test_a_late_member_with_the_same_stock_checkpoint_only_catches_up(members, tmp_path):
     build = partial(make_trainer, max_steps=10, save_strategy="steps", save_steps=4, **SGD)
     expected = stock(members, build, tmp_path)
@@ -340,6 +345,7 @@ def with_stream(directory):
     return trainer
 
 
+@pytest.mark.table("trainers")
 def test_a_stream_has_the_stock_epochs_and_drops_its_last_batch(members, tmp_path):
     if Version(version("transformers")) < Version("5.27"):
         pytest.skip("Older releases take no step after the last batches of a stream.")
@@ -362,6 +368,7 @@ def with_unlabeled_samples(directory):
     return trainer
 
 
+@pytest.mark.table("trainers")
 def test_token_metrics_ignore_a_share_without_labels(members, tmp_path):
     team = compare(members, with_unlabeled_samples, tmp_path, ["total_flos"])
     assert 0 < len(steps_of(team[0])[0]["own"]) < 4
@@ -397,6 +404,7 @@ def with_unshared_loss(directory):
     return trainer
 
 
+@pytest.mark.table("trainers")
 def test_a_head_that_ignores_the_label_count_has_the_stock_result(members, tmp_path):
     compare(members, with_unshared_loss, tmp_path, ["total_flos"])
 

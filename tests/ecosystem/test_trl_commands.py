@@ -47,10 +47,12 @@ def check(program: str, scenario: str, directory: Path, *options: str) -> None:
     subprocess.run(command, check=True)
 
 
+@pytest.mark.table("trainers")
 def test_sft_survives_a_join_a_stop_and_a_kill(tmp_path: Path) -> None:
     check("trl-sft", "interruptions", tmp_path)
 
 
+@pytest.mark.table("trainers")
 @pytest.mark.parametrize("program", ["trl-dpo", "trl-grpo"])
 def test_two_members_match_the_stock_adapter(tmp_path: Path, program: str) -> None:
     check(program, "together", tmp_path)

@@ -81,6 +81,7 @@ def run(members, function, *args, **options):
     return member
 
 
+@pytest.mark.table("trainers", in_ci=["gpus_of_sft_trainer-False"])
 @pytest.mark.parametrize("asks_first", [False, True])
 @pytest.mark.parametrize("script", [gpus_of_sft_trainer, gpus_of_accelerator, gpus_of_lightning])
 def test_local_rank_1_gets_gpu_1_without_a_warning(members, tmp_path, script, asks_first):
@@ -108,6 +109,7 @@ def train_sft(directory, is_member):
     return outcome(trainer)["weights"]
 
 
+@pytest.mark.table("trainers")
 @pytest.mark.skipif(torch.accelerator.is_available(), reason="the tensors must stay on the CPU")
 def test_a_single_sft_trainer_trains_what_the_stock_one_does_with_one_gpu(members, tmp_path):
     stock, member = (run(members, train_sft, tmp_path / str(each), each) for each in (False, True))
@@ -115,11 +117,13 @@ def test_a_single_sft_trainer_trains_what_the_stock_one_does_with_one_gpu(member
     assert (stock.value - member.value).abs().max() < 1e-5
 
 
+@pytest.mark.table("trainers")
 def test_a_single_accelerator_uses_one_gpu_as_the_stock_one_does(members, tmp_path):
     member = run(members, gpus_of_accelerator, tmp_path)
     assert (member.error, member.value) == (None, {0}), member.log
 
 
+@pytest.mark.table("trainers")
 def test_a_single_lightning_trainer_explains_how_to_use_both_gpus(members, tmp_path):
     assert ADVICE in run(members, gpus_of_lightning, tmp_path).error
 
@@ -131,6 +135,7 @@ def batch_sizes_with_a_late_import(directory):
     return stock, prepare(trainer).get_train_dataloader().batch_sampler.batch_size
 
 
+@pytest.mark.table("trainers")
 def test_a_trainer_from_before_the_import_disables_data_parallel_with_a_warning(members, tmp_path):
     member = run(members, batch_sizes_with_a_late_import, tmp_path)
     assert (member.error, member.value) == (None, (8, 4)), member.log
@@ -148,6 +153,7 @@ def prepare_a_model_on_both_gpus(directory, **start):
         return str(error)
 
 
+@pytest.mark.table("trainers")
 def test_a_model_may_span_both_gpus_unless_one_belongs_to_another_member(members, tmp_path):
     alone = run(members, prepare_a_model_on_both_gpus, tmp_path)
     assert (alone.error, alone.value) == (None, None), alone.log

@@ -74,6 +74,7 @@ def test_ddp_and_fsdp_with_nccl_match_gloo(frogzmq, tmp_path):
         torch.testing.assert_close(ours, expected, rtol=0, atol=0)
 
 
+@pytest.mark.table("commands")
 @device.required
 def test_a_program_on_a_device_uses_frogzmq(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(ON_DEVICE)
@@ -81,6 +82,7 @@ def test_a_program_on_a_device_uses_frogzmq(frogzmq, tmp_path):
     assert text.count(f"sum 3.0 on {device.NAME}:0 by frogzmq.backend") == 2
 
 
+@pytest.mark.table("commands", in_ci=["no group"])
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [

@@ -110,6 +110,7 @@ def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished
     assert "joined at step 0" in text
 
 
+@pytest.mark.table("trainers")
 def test_lightning_trains_on_two_members_and_resumes_after_a_stop(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(COMMON + LIGHTNING)
     frogzmq("run", "train.py", "stock").finish()
@@ -127,6 +128,7 @@ def test_lightning_trains_on_two_members_and_resumes_after_a_stop(frogzmq, tmp_p
         assert_same_weights(tmp_path, f"team-{fold}", f"stock-{fold}")
 
 
+@pytest.mark.table("trainers")
 def test_an_accelerate_loop_is_refused_as_a_team_and_runs_on_the_backend(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(COMMON + ACCELERATE)
     text = frogzmq("run", "--team", "train.py").finish(2)

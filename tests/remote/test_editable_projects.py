@@ -100,6 +100,7 @@ def files_in(directory: Path) -> list[Path]:
     return sorted(path.relative_to(directory) for path in directory.rglob("*"))
 
 
+@pytest.mark.table("projects", in_ci=["src"])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_project_is_imported_as_it_is_locally(
     worker: Worker, backends: Path, monkeypatch: pytest.MonkeyPatch, layout: str
@@ -129,6 +130,7 @@ def test_a_project_is_imported_as_it_is_locally(
     assert worker.run(python, "-c", PROBE, str(worker.root)) == expected.replace("first", "edited")
 
 
+@pytest.mark.table("projects")
 @pytest.mark.parametrize("tool", ["pip", "uv"])
 def test_a_frozen_environment_imports_the_shipped_project(worker: Worker, backends: Path, tool: str) -> None:
     laptop = (worker.directory / "my laptop").resolve()
@@ -163,6 +165,7 @@ def test_a_built_project_gets_its_extras_and_keeps_the_workers_torch(worker: Wor
     assert worker.values(worker.prepare("-e .[more]"), "lab plots torch") == "1 2 2.9.0+cu128"
 
 
+@pytest.mark.table("projects")
 def test_a_build_that_generates_code_is_repeated_after_an_edit(worker: Worker, backends: Path) -> None:
     setup = "open('src/lab/generated.py', 'w').write('VALUE = 1')" + SETUP % {"": "src"}
     module = "from lab.generated import VALUE"
@@ -193,6 +196,7 @@ def test_a_package_that_requires_the_project_gets_the_shipped_one(worker: Worker
     assert (added(python), worker.values(python, "lab")) == (["lab-1.5", "plugin-1"], "shipped")
 
 
+@pytest.mark.table("projects")
 def test_the_workers_editable_installs_come_after_the_project(worker: Worker) -> None:
     clone = worker.directory / "clone"
     write_files(clone, {"lab.py": "VALUE = 'clone'", "other.py": "VALUE = 'other'"})

@@ -229,6 +229,7 @@ class User:
         return outcomes
 
 
+@pytest.mark.table("projects", in_ci=["nanoGPT", "hydra-outputs", "uv-workspace"])
 @pytest.mark.parametrize("project", PROJECTS, ids=lambda project: project.layout)
 def test_a_job_behaves_as_it_does_locally(project, laptop, indexes, tmp_path, monkeypatch):
     use_only_local_indexes(monkeypatch, indexes)

@@ -94,6 +94,7 @@ def allow_user_settings(worker: Worker, text: str) -> dict[str, str]:
     )
 
 
+@pytest.mark.table("projects", in_ci=["index", "workspace"])
 @pytest.mark.parametrize("name", UV_PROJECTS)
 def test_the_job_gets_what_uv_chooses(worker: Worker, name: str) -> None:
     files = with_urls(worker, UV_PROJECTS[name])
@@ -117,6 +118,7 @@ def test_the_job_gets_what_uv_chooses(worker: Worker, name: str) -> None:
     assert [each for each in with_settings if each not in ("lab-1", "member-1")] == expected
 
 
+@pytest.mark.table("projects", in_ci=["extra index"])
 @pytest.mark.parametrize("name", PIP_PROJECTS)
 def test_the_job_gets_what_pip_chooses(worker: Worker, name: str) -> None:
     text, variables = PIP_PROJECTS[name]

@@ -118,6 +118,7 @@ def chosen_by_pip(worker):
     return ["{name}-{version}".format(**package["metadata"]) for package in packages]
 
 
+@pytest.mark.table("projects", in_ci=["an unknown authority", "PIP_CERT"])
 @pytest.mark.parametrize("name", CASES)
 def test_the_worker_installs_what_its_pip_does(tmp_path, places, name):
     settings, variables, expected = CASES[name]

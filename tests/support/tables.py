@@ -16,7 +16,7 @@ from collections.abc import Generator
 
 import pytest
 
-TABLES = ("trainers", "models", "merges", "data", "ssh", "projects", "simulations")
+TABLES = ("trainers", "models", "merges", "data", "ssh", "projects", "commands", "simulations")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -101,6 +101,7 @@ def test_a_machine_behind_a_firewall_is_reached_through_a_relay(lab, wheel):
     assert frogzmq(lab.laptop, "upgrade", "--on", "me@ws2").count("Up to date.") == 2
 
 
+@pytest.mark.table("ssh")
 def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_results(lab, wheel, tmp_path):
     try:
         released = build_wheel(tmp_path, commit="2f4d70e0")
@@ -143,6 +144,7 @@ def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_result
     assert worker_of(ws2).environ()["HF_TOKEN"] == "mine"
 
 
+@pytest.mark.table("ssh")
 def test_ordinary_mistakes_get_their_remedy(lab, wheel):
     laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
     laptop.make_environment("env", wheel)

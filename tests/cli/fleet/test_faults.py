@@ -142,6 +142,7 @@ def test_a_machine_that_was_off(upgrade):
     upgrade.repeat()
 
 
+@pytest.mark.table("ssh")
 @pytest.mark.parametrize(
     "step", [*map(soak, ["upload", "check", "drain", "stop", "backup", "start"]), "install"]
 )
@@ -194,6 +195,7 @@ def test_a_full_disk(upgrade, step):
     upgrade.repeat()
 
 
+@pytest.mark.table("ssh")
 def test_a_build_that_cannot_be_imported_or_does_not_start(upgrade):
     worker = worker_of(upgrade.machine)
     upgrade.append("remote/worker/main.py", "import no_such_module\n")

@@ -95,6 +95,7 @@ def test_a_dependency_is_upgraded_and_restored(run, tmp_path):
     assert (contents(site), sorted(site.rglob("*"))) == before
 
 
+@pytest.mark.table("ssh")
 def test_a_crash_after_the_old_metadata_was_moved_is_repaired(run):
     crash = "import os; new.stage({}); os.link = lambda *_: os._exit(1); new.apply(); print('survived')"
     assert "survived" not in run(crash)
@@ -116,10 +117,12 @@ with second.exclusive():
 """
 
 
+@pytest.mark.table("ssh")
 def test_machines_that_share_an_environment_install_once(run):
     assert run(SECOND_MACHINE).endswith("True\nFalse\n")
 
 
+@pytest.mark.table("ssh")
 @pytest.mark.parametrize(
     ("package", "message"),
     [

@@ -67,6 +67,7 @@ def protocols_of_lines(laptop):
     return [int(path.read_text()) for path in laptop.home.glob("project/runs/*/protocol")]
 
 
+@pytest.mark.table("ssh")
 def test_an_upgrade_to_another_protocol_fails_no_job(lab, wheel, next_wheel):
     laptop, ws1, ws2 = machines = start_jobs(lab, wheel)
     old = build_of(ws1)
