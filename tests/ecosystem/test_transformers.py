@@ -368,11 +368,16 @@ import frogzmq.integrations.transformers
 sys.path[:0] = {path!r}
 from support.tiny_llama import SGD, make_trainer
 import support.members, torch.distributed as dist
+from support.waiting import HOUR_S
+from frogzmq.team.protocol import stalls
 
 support.members._wait_for_others(1)
+# On a busy machine, this short run could otherwise end without a member whose first batch is slow.
+stalls.MIN_OVERDUE_S = stalls.UNCOMPARED_OVERDUE_S = HOUR_S
 trainer = frogzmq.integrations.transformers.prepare_trainer(make_trainer("out", disable_tqdm=True, **SGD))
 trainer.train()
-print("result", trainer.team.size, trainer.state.global_step, dist.is_initialized())
+# One string, because torchrun's ranks share their unbuffered output.
+print(f"result {{trainer.team.size}} {{trainer.state.global_step}} {{dist.is_initialized()}}")
 """
 
 
