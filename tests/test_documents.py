@@ -103,6 +103,7 @@ def test_the_readmes_backend_example_runs_in_an_empty_directory(tmp_path: Path) 
     assert run_shell(hello, tmp_path).count(expected) == 2
 
 
+@pytest.mark.table("commands")
 @pytest.mark.integration
 @pytest.mark.timeout(300)
 def test_the_readme_shows_what_watching_contributions_prints(tmp_path: Path) -> None:
@@ -126,6 +127,7 @@ def test_the_tutorial_runs_in_an_empty_directory(tmp_path: Path, step: int, proc
     assert_same_trained_model(output, processes)
 
 
+@pytest.mark.table("commands")
 @pytest.mark.integration
 @pytest.mark.slow
 @pytest.mark.timeout(300)

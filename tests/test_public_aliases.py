@@ -121,6 +121,7 @@ for x in team.batches(list(torch.ones(6, 1)), {arguments}, shuffle=False):
 """
 
 
+@pytest.mark.table("trainers", in_ci=["4, 1"])
 @pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.parametrize("arguments", ["4, 1", "global_batch_size=4", "batch=4"])

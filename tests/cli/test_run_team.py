@@ -140,6 +140,7 @@ def test_a_member_that_is_a_child_completes_its_checkpoint(runtime, tmp_path, se
         assert_checkpoint_is_completed(launcher, tmp_path, EXIT_INTERRUPTED)
 
 
+@pytest.mark.table("commands")
 def test_a_member_that_has_already_left_its_team_completes_its_checkpoint(runtime, tmp_path):
     """Slurm and systemd signal all processes, so the member can leave before the launcher reacts."""
     with launch(runtime, tmp_path) as launcher, PeerQuery(runtime) as peer:

@@ -278,6 +278,7 @@ def check_alone(directory):
     check_settings()
 
 
+@pytest.mark.table("trainers")
 def test_state_and_settings_are_honored_or_reported(members, tmp_path):
     (member,) = members.start(partial(check_alone, tmp_path / "checkpoint"))
     members.finish()

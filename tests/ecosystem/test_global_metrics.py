@@ -101,6 +101,7 @@ def fit_with_reductions(is_team):
     return logs
 
 
+@pytest.mark.table("trainers")
 def test_lightning_logs_the_minimum_maximum_and_sum_of_the_global_batch(members):
     team, stock = run_team_and_stock(members, fit_with_reductions)
     assert {"max_step", "min_epoch", LONG_NAME} <= stock[-1].keys()

@@ -267,6 +267,7 @@ def check_settings():
         fit(Case(), TeamStrategy())
 
 
+@pytest.mark.table("trainers")
 def test_settings_are_honored_or_reported(members):
     (member,) = members.start(check_settings)
     members.finish()

@@ -226,6 +226,7 @@ def results_on_the_device(path, ram):
     return tiers, results(add_adapter(model), where=where)
 
 
+@pytest.mark.table("models")
 @device.required
 def test_model_is_placed_in_three_tiers_on_an_accelerator(saved, members):
     (member,) = members.start(partial(results_on_the_device, saved(), "900KB"))

@@ -156,6 +156,7 @@ def test_qlora_accepts_another_vector_width_and_names_a_different_bf16(members, 
     torch.testing.assert_close(first.value, result(members, partial(member, is_member=False)))
 
 
+@pytest.mark.table("models")
 def test_members_may_differ_in_bf16_if_it_only_turns_on_autocast(members, directory):
     member = partial(train, lora, directory)
     first, second = members.start(member, partial(member, bf16=True))
@@ -166,6 +167,7 @@ def test_members_may_differ_in_bf16_if_it_only_turns_on_autocast(members, direct
     torch.testing.assert_close(first.value, stock, rtol=0, atol=1e-3)
 
 
+@pytest.mark.table("models", in_ci=["lm_head"])
 @pytest.mark.parametrize("module", ["lm_head", "model.layers"])  # the stock trainer fails with the second
 def test_an_offloaded_model_is_refused_with_advice(members, directory, module):
     (member,) = members.start(partial(train, offloaded, directory, module=module))

@@ -180,6 +180,7 @@ def test_lora_with_adamw_survives_a_kill_and_a_join(members, tmp_path, bf16):
     assert (tmp_path / "c" / "adapter_model.safetensors").is_file()
 
 
+@pytest.mark.table("trainers", in_ci=["True"])
 @pytest.mark.parametrize("sft", [False, True])
 def test_without_failures_the_logs_are_those_of_the_unchanged_script(members, tmp_path, sft):
     arguments = SGD | {"sft": sft, "max_steps": -1, "num_train_epochs": 2.5, "eval_strategy": "epoch"}

@@ -55,6 +55,7 @@ def train_with_wrapper(directory):
     return trainer.team.step
 
 
+@pytest.mark.table("trainers")
 def test_only_a_wrapper_without_an_effect_is_accepted(members, tmp_path):
     (member,) = members.start(partial(train_with_wrapper, tmp_path))
     members.finish()

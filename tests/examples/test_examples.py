@@ -51,6 +51,7 @@ def check_ranks_agree(outcomes: list[dict[str, Any]]) -> None:
     assert 0.2 < outcomes[0]["accuracy"] <= 1
 
 
+@pytest.mark.table("commands", in_ci=["frogzmq"])
 @pytest.mark.integration
 @pytest.mark.parametrize("backend", ["gloo", "frogzmq"])
 def test_allreduce_sums_on_every_rank(backend: str) -> None:
@@ -100,6 +101,7 @@ def test_training_with_file_rendezvous(tmp_path: Path) -> None:
     assert [outcome["rank"] for outcome in outcomes] == [0, 1]
 
 
+@pytest.mark.table("commands")
 @pytest.mark.integration
 def test_training_without_a_launcher_explains_how_to_start_it() -> None:
     env = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
@@ -110,6 +112,7 @@ def test_training_without_a_launcher_explains_how_to_start_it() -> None:
     assert "RANK and WORLD_SIZE must be set for each rank. Start this script with torchrun." in done.stderr
 
 
+@pytest.mark.table("commands")
 @pytest.mark.integration
 def test_pipeline_losses_equal_those_of_a_single_process() -> None:
     import torch

@@ -148,6 +148,7 @@ def run_scenario(pool: Pool, directory: Path, num_processes: int) -> None:
     assert after["process"]["descriptors"] <= before["process"]["descriptors"]
 
 
+@pytest.mark.table("stress")
 def test_job_survives_a_hundred_faulty_processes(own_pool: Pool, tmp_path: Path) -> None:
     run_scenario(own_pool, tmp_path, 100)
 

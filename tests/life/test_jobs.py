@@ -108,6 +108,7 @@ def small_ops(me: LightRank, warmup_ops: int, measured_ops: int) -> None:
     group.close()
 
 
+@pytest.mark.table("stress", in_ci=["2-1500"])
 @pytest.mark.parametrize(("machines", "measured_ops"), [(1, 10_000), (2, 1_500)])
 def test_memory_is_flat_over_thousands_of_small_ops(
     job: LightJob, peers: list[PeerProcess], machines: int, measured_ops: int
@@ -133,6 +134,7 @@ def post_and_exit(me: LightRank) -> None:
     me.pause()
 
 
+@pytest.mark.table("stress")
 def test_many_short_jobs_leave_memory_and_descriptors_flat(job: LightJob, peers: list[PeerProcess]) -> None:
     usage = []
     earlier_threads = threading.active_count()

@@ -75,6 +75,7 @@ result = {"baseline": baseline, "throttled": throttled, "weights": hashlib.sha25
 """
 
 
+@pytest.mark.table("stress")
 @pytest.mark.skipif(
     not Path("/proc/self/schedstat").exists(), reason="this kernel has no precise CPU accounting"
 )

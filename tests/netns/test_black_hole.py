@@ -79,6 +79,7 @@ def test_mtu_black_hole_is_diagnosed_and_tcp_mss_fixes_it(net: Net, tmp_path: Pa
         check_all_reduce(start_peers(fleet, net, {"a": config, "b": config}), 250_000)
 
 
+@pytest.mark.table("networks")
 @needs_tcp_statistics
 def test_idle_connections_dropped_by_a_router_are_reopened(net: Net, tmp_path: Path) -> None:
     """The chunk connections are idle between tensors, while pings keep the control connection alive."""

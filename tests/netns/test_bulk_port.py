@@ -110,6 +110,7 @@ def test_tensors_are_sent_in_plaintext_only_if_both_machines_opt_in(net: Net, tm
         assert "`encryption`" not in c.text()
 
 
+@pytest.mark.table("networks", in_ci=["encrypted by workers"])
 @encrypted_and_plaintext
 def test_results_are_correct_if_the_bulk_port_is_blocked_or_reset(
     net: Net, tmp_path: Path, config: str, before: str
@@ -129,6 +130,7 @@ def test_results_are_correct_if_the_bulk_port_is_blocked_or_reset(
         all_reduce_until([a, b, c], lambda: "AES port was lost" in fallback_reasons(a)["b"])
 
 
+@pytest.mark.table("networks", in_ci=["encrypted"])
 @encrypted_and_plaintext
 def test_chunks_modified_in_transit_are_rejected(net: Net, tmp_path: Path, config: str, before: str) -> None:
     with Fleet(tmp_path) as fleet:

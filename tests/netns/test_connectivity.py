@@ -90,6 +90,7 @@ def test_one_forwarded_port_suffices_to_reach_a_virtual_machine(net: Net, tmp_pa
         assert "tcp://172.20.0.2:29650" in fleet.logs()
 
 
+@pytest.mark.table("networks")
 def test_containers_with_the_same_address_on_two_hosts_connect(net: Net, tmp_path: Path) -> None:
     net.machine("host0", "host1", "box0", "box1")
     net.wire("host0", "10.2.0.1/24", "host1", "10.2.0.2/24")
@@ -117,6 +118,7 @@ def test_containers_with_the_same_address_on_two_hosts_connect(net: Net, tmp_pat
         assert "authentication failed" not in fleet.logs()
 
 
+@pytest.mark.table("networks")
 def test_cloud_vm_is_reachable_only_if_it_advertises_its_public_address(net: Net, tmp_path: Path) -> None:
     net.machine("home", "router", "cloud", "vm")
     net.wire("home", "192.168.1.2/24", "router", "192.168.1.1/24")
@@ -140,6 +142,7 @@ def test_cloud_vm_is_reachable_only_if_it_advertises_its_public_address(net: Net
         assert "//0.0.0.0" not in str([snapshot["peers"] for snapshot in snapshots])
 
 
+@pytest.mark.table("networks")
 def test_ipv4_only_and_ipv6_only_machines_need_a_dual_stack_relay(net: Net, tmp_path: Path) -> None:
     net.machine("ipv4", ipv6=False)
     net.machine("ipv6", "dual")

@@ -38,6 +38,7 @@ def net() -> Iterator[Net]:
 LARGE_BROADCAST = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (25_000_000,), 0)
 
 
+@pytest.mark.table("networks")
 def test_doctor_reports_routes_clock_skew_and_an_mtu_black_hole(net: Net, tmp_path: Path) -> None:
     """A clock skew of more than a day does not affect jobs, but it is reported to the user."""
     skewed_clock = (

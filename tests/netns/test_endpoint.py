@@ -86,6 +86,7 @@ def time_job_start(lan: Lan, directory: Path, endpoint: str) -> float:
             machine.cut_power()
 
 
+@pytest.mark.table("networks")
 def test_uppercase_host_name_works_and_an_unresolvable_one_is_reported(lan: Lan, tmp_path: Path) -> None:
     time_job_start(lan, tmp_path / "upper", ENDPOINTS["upper case"])
     (tmp_path / "unresolvable").mkdir()

@@ -95,6 +95,7 @@ def machines(lan: Lan, tmp_path: Path) -> Iterator[Machines]:
         yield Machines(lan, fleet)
 
 
+@pytest.mark.table("networks")
 def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines: Machines) -> None:
     new = "gpu-worker-0.trainers.research.svc.cluster.local"  # Longer than a Z85-encoded key.
     machines.pair("alpha", "beta")
@@ -113,6 +114,7 @@ def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines:
     assert f"frogzmq allow {machines.id(1)}" in machines.doctor(0, new, code=1)
 
 
+@pytest.mark.table("networks")
 def test_machines_with_the_same_host_name_get_unique_names(machines: Machines) -> None:
     machines.pair("alpha", "ubuntu", "ubuntu")
     first, second = (f"ubuntu-{machines.id(number)[:4]}" for number in (1, 2))
@@ -134,6 +136,7 @@ def test_machines_with_the_same_host_name_get_unique_names(machines: Machines) -
     assert machines.id(2) in machines.run(0, "deny", second)
 
 
+@pytest.mark.table("networks")
 def test_forgotten_entry_of_a_reinstalled_machine_stays_removed(machines: Machines) -> None:
     machines.pair("alpha", "beta", "gpu")
     assert "is running" in machines.run(0, "forget", "gpu", code=2)
@@ -183,6 +186,7 @@ def test_revocation_reaches_an_offline_machine_and_can_be_undone(machines: Machi
     machines.wait(1, {"alpha": "up", "gamma": "up"})
 
 
+@pytest.mark.table("networks")
 def test_revocation_applies_on_a_machine_that_cannot_save_it(machines: Machines) -> None:
     machines.pair("alpha", "beta", "gamma")
     with KnownHosts(machines.peers[1].runtime_dir).edit():  # Simulates a suspended lock holder.

@@ -126,6 +126,7 @@ class Job:
                     pass
 
 
+@pytest.mark.table("networks", in_ci=["2"])
 @pytest.mark.torch
 @pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_host_name_that_resolves_to_loopback_needs_no_configuration(
@@ -233,6 +234,7 @@ def check_exact_sum(fabric: ZmqFabric, count: int) -> None:
     )
 
 
+@pytest.mark.table("networks")
 def test_unknown_peer_gets_no_reply_and_does_not_disturb_a_shard_mode_job(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         config = "pub_port = 29651"
@@ -262,6 +264,7 @@ def test_unknown_peer_gets_no_reply_and_does_not_disturb_a_shard_mode_job(lan: L
         peers[0].wait_for_log("is not allowed here")
 
 
+@pytest.mark.table("networks")
 def test_link_is_plaintext_if_both_machines_turn_encryption_off(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         peers = [

@@ -32,6 +32,7 @@ def wait_for_link(peer: PeerProcess, host: str, after_epoch: int = 0) -> int:
     return int(peer.wait_for(lambda now: any(map(is_linked, now["peers"])))["peers"][0]["epoch"])
 
 
+@pytest.mark.table("networks")
 def test_idle_machines_reconnect_after_one_moves_to_another_subnet(tmp_path: Path) -> None:
     if nets_unavailable_reason():
         pytest.skip(nets_unavailable_reason())

@@ -105,6 +105,7 @@ def finish_as_one_team(start, nodes):
     assert sum("leader True" in node.text for node in nodes) == 1
 
 
+@pytest.mark.table("networks")
 def test_torchrun_forms_one_team_although_the_nodes_have_different_arguments(start):
     def node(rank):
         options = f"--nnodes 2 --node-rank {rank} --master-addr {Lan.address(0)}".split()
@@ -176,6 +177,7 @@ class Pods:
         self._publish()
 
 
+@pytest.mark.table("networks")
 def test_a_team_of_pods_continues_while_each_is_replaced(start):
     cluster, invitation = Pods(start), make_invitation(time.time() + 3600)
     pods = [cluster.create(invitation) for _ in range(3)]

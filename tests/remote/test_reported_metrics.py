@@ -199,6 +199,7 @@ def test_the_curve_continues_after_a_pause_and_ends_where_the_job_was_stopped(ma
     assert curve == expected
 
 
+@pytest.mark.table("trainers")
 @pytest.mark.ecosystem
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_frameworks_report_their_step_losses_and_best_model(machines, tmp_path, framework):

@@ -16,7 +16,18 @@ from collections.abc import Generator
 
 import pytest
 
-TABLES = ("trainers", "models", "merges", "data", "ssh", "projects", "commands", "simulations")
+TABLES = (
+    "trainers",
+    "models",
+    "merges",
+    "data",
+    "ssh",
+    "projects",
+    "commands",
+    "networks",
+    "stress",
+    "simulations",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

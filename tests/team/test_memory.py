@@ -75,6 +75,7 @@ def train(directory: Path, misses_result: bool) -> dict[str, Any]:
     return {"extra": max(peaks) - alone, "values": values}
 
 
+@pytest.mark.table("stress")
 @pytest.mark.cold_start
 def test_member_needs_two_copies_of_its_gradients_and_can_fetch_a_missed_result(
     members: Members, tmp_path: Path

@@ -113,6 +113,7 @@ def test_the_peers_of_these_tests_use_their_thread_pools(pool: Pool) -> None:
     assert tasks(1) > before[1]
 
 
+@pytest.mark.table("stress")
 def test_100003_elements_in_every_cell(pool: Pool) -> None:
     check(pool, [0, 1, 0], all_calls(100_003, 3), depth=4)
 
@@ -157,6 +158,7 @@ def check_reproducible(pool: Pool, size: int, dtype: str, runs: int, max_delay_s
         assert hashes[order] == {want}, f"{order}, {placement}"
 
 
+@pytest.mark.table("stress", in_ci=["float32-3", "bfloat16-4"])
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_result_is_identical_across_ranks_runs_and_arrival_orders(pool: Pool, dtype: str, size: int) -> None:

@@ -94,6 +94,7 @@ def run(directory: Path, collective: str, count: int, arena: str) -> int:
     return monitor.before - monitor.lowest
 
 
+@pytest.mark.table("stress")
 def test_broadcast_of_a_tensor_larger_than_the_arena(tmp_path: Path) -> None:
     assert run(tmp_path, "broadcast", 300 << 20, "300MiB") < 3 * GIB
 

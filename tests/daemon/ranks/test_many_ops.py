@@ -69,6 +69,7 @@ def start_rank(rank: int, runtime_dir: os.PathLike[str], *arguments: object) -> 
     )
 
 
+@pytest.mark.table("stress")
 @pytest.mark.parametrize("machines", [[0, 0], [0, 1]], ids=["one peer", "two peers"])
 @pytest.mark.cold_start  # because the test measures memory
 def test_memory_is_flat(fleet: Fleet, machines: list[int], pytestconfig: pytest.Config) -> None:

@@ -92,6 +92,7 @@ def check_cells(layout: dict[str, Any], labels: list[str], sizes: list[int]) -> 
         )
 
 
+@pytest.mark.table("commands")
 @pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.timeout(120)
@@ -124,6 +125,7 @@ def test_frogzmq_against_gloo_on_two_peers(tmp_path: Path) -> None:
     assert layout["peer_idle_bytes"] > 1 << 20
 
 
+@pytest.mark.table("commands")
 @pytest.mark.integration
 @pytest.mark.torch
 @pytest.mark.timeout(120)

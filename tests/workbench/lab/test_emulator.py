@@ -204,6 +204,7 @@ def test_rtt_is_twice_the_one_way_delay(lab: Lab) -> None:
     assert expected <= rtts[0]
 
 
+@pytest.mark.table("networks")
 @pytest.mark.parametrize("lab", [{"delay": "5ms", "jitter": "8ms"}], indirect=True)
 def test_jitter_spreads_the_rtts(lab: Lab) -> None:
     hosts = Probes(lab)
@@ -230,6 +231,7 @@ def test_each_direction_is_limited_by_its_slowest_link(lab: Lab) -> None:
     assert lab.emulator.stats().up[0].bytes == 0
 
 
+@pytest.mark.table("networks")
 @pytest.mark.parametrize("lab", [{"delay": "1ms", "loss": "2%"}], indirect=True)
 def test_packets_are_lost_at_the_configured_rate(lab: Lab) -> None:
     hosts = Probes(lab)
@@ -253,6 +255,7 @@ def test_full_queue_drops_packets(lab: Lab) -> None:
     assert lab.emulator.stats().up[0].dropped == 400 - count
 
 
+@pytest.mark.table("networks")
 def test_links_can_be_changed_while_the_lab_is_running(lab: Lab) -> None:
     hosts = Probes(lab)
     hosts.check_rate(0, 40e6, 20e6)
@@ -275,6 +278,7 @@ def test_set_command_changes_one_link_or_path(lab: Lab) -> None:
     assert json.loads(command("stats", NAME).output)["overflow"] == 0
 
 
+@pytest.mark.table("networks")
 def test_only_traffic_between_buildings_passes_their_shared_uplinks() -> None:
     with Lab(load_layout("buildings"), NAME) as lab:
         send_packets(lab, 0, 1, 3)
@@ -290,6 +294,7 @@ def test_only_traffic_between_buildings_passes_their_shared_uplinks() -> None:
         assert "uplinks" not in json.loads(command("stats", NAME).output)
 
 
+@pytest.mark.table("networks")
 @pytest.mark.parametrize(("index", "direction"), [(0, "up"), (1, "down")])
 def test_machines_behind_an_uplink_share_its_queue(index: int, direction: str) -> None:
     with Lab(load_layout("buildings"), NAME) as lab:

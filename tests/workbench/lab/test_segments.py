@@ -104,6 +104,7 @@ CASES = [
 ]
 
 
+@pytest.mark.table("networks", in_ci=["lost"])
 @pytest.mark.parametrize(("path", "host"), CASES)
 def test_stream_arrives_intact(path: dict[str, object], host: dict[str, object]) -> None:
     with Lab(layout(path, **host), lab_name()) as lab:
@@ -171,6 +172,7 @@ def test_emulator_keeps_up_with_four_saturated_machines() -> None:
         assert cpu_s < 0.75 * size * 8 / 200e6  # Less than 75 % of the minimum transfer time.
 
 
+@pytest.mark.table("networks", in_ci=["ab"])
 @pytest.mark.parametrize("behind", ["a", "b", "ab"])
 def test_stream_arrives_intact_through_shared_uplinks(behind: str) -> None:
     link = {"up": "30Mbit", "down": "15Mbit", "queue": "8KiB"}

@@ -18,6 +18,7 @@ from frogzmq.workbench.lab.lab import list_labs, unavailable_reason
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
+@pytest.mark.table("networks", in_ci=["run-15"])
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 @pytest.mark.parametrize("command", [["bench"], ["run", "--", "sleep", "100"]], ids=["bench", "run"])
 @pytest.mark.cold_start  # The signal is timed to arrive while the ranks are still starting.

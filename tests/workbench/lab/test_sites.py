@@ -47,6 +47,7 @@ dist.barrier()
 """
 
 
+@pytest.mark.table("networks")
 @pytest.mark.timeout(240)
 def test_two_buildings_need_no_settings():
     lines = []

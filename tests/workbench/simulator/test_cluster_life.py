@@ -23,6 +23,7 @@ def test_two_short_days(seed: int) -> None:
     assert sum(simulation.stats[fault] for fault in FAULTS) >= 3
 
 
+@pytest.mark.table("simulations")
 def test_short_day_on_ten_machines_without_a_full_mesh() -> None:
     simulation = make_simulation(7)
     simulation.run(days=1, jobs_per_day=8)

@@ -51,6 +51,7 @@ def test_a_thousand_seeds(first: int) -> None:
     run_seeds(range(first, first + 250))
 
 
+@pytest.mark.table("simulations")
 @pytest.mark.integration
 def test_random_faults_with_followers() -> None:
     run_seeds(range(4), unequal=True)
