@@ -18,7 +18,7 @@ from support import forked, portable
 from support.fleet import Fleet
 from support.pool import Pool
 
-pytest_plugins = ["pytester", "support.retry", "support.tiers"]
+pytest_plugins = ["pytester", "support.retry", "support.tables", "support.tiers"]
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -116,6 +116,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("exhaustive") and not item.config.getoption("--exhaustive"):
         pytest.skip("only with --exhaustive")
+    if sys.platform != "linux" and (item.get_closest_marker("linux") or item.get_closest_marker("netns")):
+        pytest.skip("needs Linux")
 
 
 def pytest_sessionstart() -> None:
@@ -190,12 +192,8 @@ def own_pool() -> Iterator[Pool]:
     pool.close()
 
 
-@pytest.fixture
-def one_thread():
+@pytest.fixture(scope="session", autouse=True)
+def one_thread() -> None:
     """Limit torch to one thread, as in a rank. On a busy machine, further threads make small tensors slow."""
-    import torch
-
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(threads)
+    if torch := sys.modules.get("torch"):  # the test modules have been imported by now
+        torch.set_num_threads(1)

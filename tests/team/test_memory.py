@@ -17,7 +17,7 @@ from torch import nn
 import frogzmq
 from frogzmq.team.gradients.exchange import GradientExchange
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 MODEL_BYTES = 128 << 20
 FIXED_BYTES = 112 << 20  # less than the model, so that one more copy fails the test
@@ -75,6 +75,7 @@ def train(directory: Path, misses_result: bool) -> dict[str, Any]:
     return {"extra": max(peaks) - alone, "values": values}
 
 
+@pytest.mark.table("stress")
 @pytest.mark.cold_start
 def test_member_needs_two_copies_of_its_gradients_and_can_fetch_a_missed_result(
     members: Members, tmp_path: Path
