@@ -21,6 +21,7 @@ from support.waiting import DEADLINE_S
 
 import frogzmq
 from frogzmq.cli import pairing
+from frogzmq.client.peer_query import PeerQuery
 from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
 from frogzmq.platform import PORTABLE, local_socket, polling
@@ -133,7 +134,7 @@ def frogzmq_command(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
 # ----------------------------------------------------------------------- queries
 @pytest.mark.integration
 def test_query_returns_the_snapshot(peer: FakePeer, directory: Path) -> None:
-    with query.PeerQuery(directory) as connection:
+    with PeerQuery(directory) as connection:
         assert connection.welcome.who.name == "alpha"
         assert connection.snapshot() == full_snapshot()
         assert connection.snapshot()["protocol"] == 1
@@ -144,7 +145,7 @@ def test_missing_peer_error_names_the_directory_and_the_fix(directory: Path) -> 
     with pytest.raises(
         PeerUnreachable, match=rf"No peer is running in {directory}\. Start one with `frogzmq peer`"
     ):
-        query.PeerQuery(directory)
+        PeerQuery(directory)
 
 
 @pytest.mark.integration
@@ -153,42 +154,42 @@ def test_stale_socket_is_reported_as_no_peer(directory: Path) -> None:
     subprocess.run([sys.executable, "-c", code, directory / SOCKET_NAME], check=True, timeout=60)
     assert (directory / SOCKET_NAME).exists()
     with pytest.raises(PeerUnreachable, match="No peer is running"):
-        query.PeerQuery(directory)
+        PeerQuery(directory)
 
 
 @pytest.mark.integration
 def test_query_times_out_if_the_peer_does_not_respond(peer: FakePeer, directory: Path) -> None:
     peer.mute = True
     with pytest.raises(DeadlineExceeded, match="has not responded for 0.2 s"):
-        query.PeerQuery(directory, timeout_s=0.2)
+        PeerQuery(directory, timeout_s=0.2)
 
 
 @pytest.mark.integration
 def test_protocol_mismatch_names_both_versions(peer: FakePeer, directory: Path) -> None:
     peer.protocol = 99
     with pytest.raises(VersionMismatch, match=f"this side speaks {messages.PROTOCOL}, .* speaks 99"):
-        query.PeerQuery(directory)
+        PeerQuery(directory)
 
 
 @pytest.mark.integration
 def test_error_reply_is_raised_with_its_class_and_message(peer: FakePeer, directory: Path) -> None:
     peer.error_reply = Error(code="ConfigError", text="not for you", req=0)
     with pytest.raises(ConfigError, match="not for you"):
-        query.PeerQuery(directory)
+        PeerQuery(directory)
 
 
 @pytest.mark.integration
 def test_stop_waits_until_the_process_exits(
     peer: FakePeer, directory: Path, process: subprocess.Popen[bytes]
 ) -> None:
-    with query.PeerQuery(directory) as connection:
+    with PeerQuery(directory) as connection:
         connection.stop()
     assert process.wait(DEADLINE_S) == -signal.SIGTERM
 
 
 @pytest.mark.integration
 def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path) -> None:
-    with query.PeerQuery(directory) as connection:
+    with PeerQuery(directory) as connection:
         peer.mute = True
         with pytest.raises(DeadlineExceeded, match=f"is still running .* kill -9 {peer.pid}"):
             connection.stop(0.1)
