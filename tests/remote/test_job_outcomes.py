@@ -30,6 +30,7 @@ if code == "import":
     import lib.model
 sys.exit(int(code))
 """
+NEVER_SET_ASIDE = "from frogzmq.remote.worker import health; health.QUICK_FAILURE_S = 0.0"
 WAYS = {
     "direct": [],
     "queued": ["--queue"],
@@ -68,7 +69,7 @@ CASES = {
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("outcomes"), "laptop", "a", "b") as cluster:
         for worker in cluster.machines[1:]:
-            worker.start_worker("--allow", "laptop", env={"NAME": worker.name})
+            worker.start_worker("--allow", "laptop", env={"NAME": worker.name}, before=NEVER_SET_ASIDE)
         yield cluster
 
 
