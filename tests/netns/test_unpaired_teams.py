@@ -191,6 +191,7 @@ def test_a_team_of_pods_continues_while_each_is_replaced(start):
     finish_as_one_team(start, pods)
 
 
+@pytest.mark.table("networks")
 def test_a_pod_with_a_wrong_expired_or_revoked_secret_is_refused(start):
     cluster, invitation = Pods(start), make_invitation(time.time() + 3600)
     pods = [cluster.create(invitation) for _ in range(3)]

@@ -46,6 +46,7 @@ def switch_off(machine):
     "timeouts",
     [pytest.param(SHORT_TIMEOUTS, id="short"), pytest.param("pass", id="real", marks=pytest.mark.soak)],
 )
+@pytest.mark.table("queue")
 def test_30_lines_survive_a_broken_worker_a_reboot_and_the_loss_of_the_keeper(
     tmp_path_factory, tmp_path, monkeypatch, timeouts
 ):

@@ -108,6 +108,7 @@ def site(tmp_path, monkeypatch):
         yield Site(laptop, tmp_path / "shared")
 
 
+@pytest.mark.table("queue")
 def test_jobs_get_different_gpus_and_stopping_one_leaves_the_other_training(site):
     laptop = site.laptop
     first = site.run("first", 0.1)

@@ -122,6 +122,7 @@ def site(cluster, tmp_path, monkeypatch):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.table("queue")
 def test_a_sweep_finishes_without_the_laptop_and_only_its_failed_line_runs_again(site):
     laptop, rates = site.laptop, [f"{number}e-5" for number in range(1, 41)]
     (site.shared / "break-7e-5").touch()

@@ -181,6 +181,7 @@ def test_the_last_values_are_those_that_the_script_saw(machines, tmp_path, case)
     assert row["loss"] == row["metrics"].get("loss")
 
 
+@pytest.mark.table("queue")
 def test_the_curve_continues_after_a_pause_and_ends_where_the_job_was_stopped(machines, tmp_path):
     laptop, a = machines
     run = Run(laptop, tmp_path, ENDLESS)

@@ -23,6 +23,7 @@ TABLES = (
     "data",
     "ssh",
     "projects",
+    "queue",
     "commands",
     "networks",
     "stress",
