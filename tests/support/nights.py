@@ -21,7 +21,7 @@ from support.queue_world import FakeWorkspace, Machine, QueueWorld
 
 from frogzmq.errors import FrogError, PeerUnreachable
 from frogzmq.remote.channel import read_status
-from frogzmq.remote.launcher import machines, recording
+from frogzmq.remote.launcher import machines, recording, stopping
 from frogzmq.remote.launcher.history import RunRecord
 from frogzmq.remote.launcher.listing import list_jobs
 from frogzmq.remote.launcher.stopping import Stopper, needs_stop
@@ -65,11 +65,6 @@ class Laptop:
         self._night.on_handled(worker, request, reply)
         return reply
 
-    def submit(self, requests):
-        future = Future()
-        future.set_result(requests())
-        return future
-
     def answers(self):
         answers = {}
         for machine in self.machines:
@@ -110,6 +105,12 @@ class Laptop:
             self.recorder.record_all(jobs)
 
 
+def _at_once(work):
+    future = Future()
+    future.set_result(work())
+    return future
+
+
 def _fail(text):
     raise AssertionError(text)
 
@@ -139,6 +140,7 @@ class Night(QueueWorld):
             (worker_job, "Workspace", self._workspace),
             (worker_job, "stop_team", lambda *_: False),
             (recording, "state_dir", lambda directory: directory),
+            (stopping, "in_background", _at_once),
             (recording, "time", self.clock),
         ]
 

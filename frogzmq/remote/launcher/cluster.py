@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, wait
+from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias
 
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.config import state_dir
@@ -27,7 +27,6 @@ HISTORY_WAIT_S = 2.0  # for the first worker, if the history can answer without 
 PEER_STARTUP_S = 3.0  # A younger peer may still be connecting to machines that are online.
 OFFLINE_CHECK_INTERVAL_S = 5.0  # while a command waits for something other than a reply
 
-T = TypeVar("T")
 Answers: TypeAlias = dict[Machine, WorkerStatus | Absence]
 MachineLister: TypeAlias = Callable[[], tuple[list[Machine], float]]
 """Returns the known machines, including this one, and the seconds since the peer was started."""
@@ -79,17 +78,6 @@ class Cluster:
                 return read_status(self._channel, machine.key, REQUEST_TIMEOUT_S, only)
         except FrogError as error:
             return Absence.of(error)
-
-    def submit(self, requests: Callable[[], T]) -> Future[T]:
-        """Call a function that sends requests, in the background."""
-        return in_background(requests)
-
-    def wait(self, futures: Collection[Future[Any]], timeout_s: float) -> None:
-        """Sleep for ``timeout_s``, or until one of the ``futures`` is done."""
-        if futures:
-            wait(futures, timeout_s, FIRST_COMPLETED)
-        else:
-            time.sleep(timeout_s)
 
     @contextmanager
     def watch_offline(self, machines: Collection[Machine]) -> Iterator[threading.Event]:
@@ -169,7 +157,7 @@ class Survey:
 
     def __init__(self, cluster: Cluster, machines: Iterable[Machine]) -> None:
         self._cluster = cluster
-        self._futures = {machine: cluster.submit(partial(cluster.ask, machine)) for machine in machines}
+        self._futures = {machine: in_background(partial(cluster.ask, machine)) for machine in machines}
 
     def of_connected(self, timeout_s: float = REQUEST_TIMEOUT_S, *, wait_for_links: bool = True) -> Answers:
         """Wait for the connected machines, and with ``wait_for_links`` briefly for the others to connect."""

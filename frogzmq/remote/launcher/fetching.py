@@ -45,7 +45,7 @@ class Fetch:
         """Store the results in ``output``, or else where they were launched from. Return False on a failure.
 
         Args:
-            silent: The machines that may have results, but have not said so.
+            silent: Further machines that may have results, but cannot send them now.
         """
         job, say = self._job, self._display.say
         if not job.info.output:
@@ -57,7 +57,6 @@ class Fetch:
             say(f"To fetch its results, run `frogzmq logs {self._name} --output DIR`.")
             return True
         machines = [machine for machine, status in job.statuses.items() if status.results is not Results.NONE]
-        pending = [machine for machine, status in job.statuses.items() if not status.state.is_final]
         if not machines:
             say(f"No machine has results to send for {job.info.output}.")
         command = f"frogzmq logs -f {self._name}" + (f" --output {quote(output)}" if output else "")
@@ -68,7 +67,7 @@ class Fetch:
                 self._cluster.request(machine, request, Done)
                 results = Results.FETCHED if is_complete else Results.PARTLY_FETCHED
                 job.statuses[machine] = job.statuses[machine].model_copy(update={"results": results})
-        if absent := [machine.name for machine in dict.fromkeys([*pending, *silent])]:
+        if absent := [machine.name for machine in dict.fromkeys([*job.unended, *silent])]:
             say(
                 f"warning: The results may be incomplete, because {join_names(absent)} "
                 f"has not reported the end of the job. To fetch the rest later, run `{command}`."
@@ -80,7 +79,7 @@ class Fetch:
     def other_files(self, directory: Path | None) -> bool:
         """Store what the job wrote elsewhere in ``directory``, or only list it. Return False on a failure."""
         if directory is None:
-            self.list_other_files()
+            self._list_other_files()
             return True
         machines = [machine for machine, status in self._job.statuses.items() if status.other_files]
         if not machines:
@@ -97,7 +96,7 @@ class Fetch:
                 self._cluster.request(machine, request, Done)
         return is_stored
 
-    def list_other_files(self) -> None:
+    def _list_other_files(self) -> None:
         statuses = {machine: status for machine, status in self._job.statuses.items() if status.other_files}
         if not statuses:
             return

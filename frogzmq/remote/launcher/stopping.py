@@ -9,6 +9,7 @@ from functools import partial
 
 from frogzmq.errors import FrogError
 from frogzmq.remote.channel import BODY_BYTES
+from frogzmq.remote.concurrency import in_background
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import silent_machines
@@ -106,7 +107,7 @@ class Stopper:
             if machine.peer in keepers or absent_keepers:
                 deliver()
             else:
-                deliveries.append(self._cluster.submit(deliver))
+                deliveries.append(in_background(deliver))
         wait(deliveries, DELIVERY_WAIT_S)
 
     def _deliver(

@@ -162,7 +162,7 @@ class Conclusion:
         if self._session.watch.launch is None:  # others may have joined while this command was not watching
             unreachable = [machine for machine, why in silent_machines(job).items() if why.is_unreachable]
             machines += [machine for machine in unreachable if machine not in job.known]
-        return [*job.unended, *machines]
+        return machines
 
     def _report_loss(self, job: Job, directory: Path | None) -> bool:
         """Report a finished job whose results are neither in their directory nor on a worker."""

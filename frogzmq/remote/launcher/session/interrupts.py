@@ -26,9 +26,6 @@ class Interrupts:
         self._pending: deque[float] = deque()  # the times of Ctrl-Cs that have not been handled yet
         self._handled: list[float] = []
 
-    def __bool__(self) -> bool:
-        return bool(self._pending)
-
     def catching(self) -> AbstractContextManager[None]:
         """Outside of this, Ctrl-C raises ``KeyboardInterrupt``."""
         return self._handled_by(self._on_interrupt)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.errors import FrogError
+from frogzmq.remote.concurrency import in_background
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.display import Display
 from frogzmq.remote.launcher.job import Job, attempt_number
@@ -125,7 +126,7 @@ class LogReader:
     def _request(self, job: Job, machine: Machine, delay_s: float = 0.0) -> _LiveLog:
         offset = self._offsets.setdefault((job.id, machine), 0)
         request = LogRequest(id=job.id, offset=offset, wait_s=LONG_POLL_S)
-        return _LiveLog(job, self._cluster.submit(partial(self._await_output, machine, request, delay_s)))
+        return _LiveLog(job, in_background(partial(self._await_output, machine, request, delay_s)))
 
     def _await_output(self, machine: Machine, request: LogRequest, delay_s: float) -> LogReply:
         time.sleep(delay_s)

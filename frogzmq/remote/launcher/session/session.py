@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Collection, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from typing import Any
 
 from frogzmq.remote.launcher.display import Display
 from frogzmq.remote.launcher.job import Job
@@ -73,7 +75,11 @@ class Session:
             if self.logs.receive():
                 self.watch.on_change()
             self.display.refresh()
-            self.cluster.wait([*(self.watch.awaited or []), *self.logs.pending], TICK_S)
+            requests: list[Future[Any]] = [*(self.watch.awaited or []), *self.logs.pending]
+            if requests:
+                wait(requests, TICK_S, FIRST_COMPLETED)
+            else:
+                time.sleep(TICK_S)
 
     def stop(self, *, force: bool, reason: str = "", timeout_s: float = STOP_TIMEOUT_S) -> Stopper:
         """Stop the jobs everywhere. ``polls`` repeats the instruction until it has arrived."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from frogzmq.errors import FrogError
+from frogzmq.remote.concurrency import in_background
 from frogzmq.remote.launcher.cluster import Answers, Cluster
 from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.job import Job
@@ -129,7 +130,7 @@ class Watch:
             is_present = isinstance(answer, WorkerStatus) or answer.cause is Cause.NO_WORKER
             may_claim = self._info.keeper is not None and (is_present or machine.is_online)
             if machine not in self._requests and (machine.peer in involved or may_claim):
-                self._requests[machine] = cluster.submit(partial(self._ask, machine, sealed))
+                self._requests[machine] = in_background(partial(self._ask, machine, sealed))
                 if is_present:
                     awaited.append(self._requests[machine])
         return awaited
