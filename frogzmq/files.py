@@ -21,12 +21,15 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from frogzmq.compat import tomllib
-from frogzmq.errors import ConfigError, StoreFull
+from frogzmq.errors import ConfigError, FrogError, StoreFull
 from frogzmq.platform.files import (
     MAX_DIRECTORY_CHARS,
     MAX_PATH_CHARS,
     disk_usage,
     home_dir,
+    lock,
+    make_private_dir,
+    open_directory_lock,
     open_file,
     remove,
     replace,
@@ -151,13 +154,8 @@ def parse_json(data: bytes, path: Path, description: str) -> Any:
 
 def _read_limited(path: Path, description: str, max_bytes: int) -> bytes:
     """Read a file, but stop at the limit. The size is not known in advance for pipes and devices."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(max_bytes + 1)
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot read the {description} from {path}: {describe_os_error(error, path)}."
-        ) from None
+    with explain_os_errors(f"Cannot read the {description} from {path}", path), path.open("rb") as file:
+        data = file.read(max_bytes + 1)
     if len(data) > max_bytes:
         raise ConfigError(
             f"{path}: the file is larger than the limit of {max_bytes >> 20} MiB. "
@@ -261,7 +259,7 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
         ConfigError: If the file cannot be written. ``description`` names its content in the message.
     """
     temp_path = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-    try:
+    with explain_os_errors(f"Cannot write the {description} to {path}", path):
         fd = open_file(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=private)
         try:
             with open(fd, "w", encoding="utf-8", newline="") as file:
@@ -273,10 +271,25 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
             with suppress(OSError):
                 remove(temp_path)
             raise
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot write the {description} to {path}: {describe_os_error(error, path)}."
-        ) from None
+
+
+@contextmanager
+def locked_directory(
+    directory: Path, description: str, timeout_s: float, if_busy: type[FrogError] = ConfigError
+) -> Iterator[None]:
+    """Create a private directory for what ``description`` names, and keep other commands from changing it."""
+    with explain_os_errors(f"Cannot store the {description} in {directory}", directory):
+        make_private_dir(directory)
+        fd = open_directory_lock(directory)
+    try:
+        if not lock(fd, timeout_s):
+            raise if_busy(
+                f"Another process has kept the {description} in {directory} locked for {timeout_s:g} s. If a "
+                "frogzmq command is suspended (Ctrl-Z), resume or end it, then try again."
+            )
+        yield
+    finally:
+        os.close(fd)
 
 
 class Disk(NamedTuple):
@@ -330,6 +343,15 @@ def describe_os_error(error: OSError, path: Path) -> str:
         return text
     disk = disk_of(path)._replace(over_quota=error.errno == errno.EDQUOT)
     return f"{disk}. Free up space on it" if disk.full else f"{text} (on the disk {disk.mount})"
+
+
+@contextmanager
+def explain_os_errors(problem: str, path: Path, remedy: str = "") -> Iterator[None]:
+    """Convert an OS error at ``path`` into a ``ConfigError`` that states the problem, cause and remedy."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{problem}: {describe_os_error(error, path)}. {remedy}".rstrip()) from None
 
 
 @contextmanager

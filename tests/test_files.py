@@ -13,7 +13,7 @@ from support.commands import frogzmq
 
 from frogzmq import files
 from frogzmq.config import load_config
-from frogzmq.errors import ConfigError, StoreFull
+from frogzmq.errors import ConfigError, DeadlineExceeded, StoreFull
 from frogzmq.platform.files import access_of
 
 TEXT = 'name = "Größe"\nuplink = "8Mbit"\n'
@@ -179,3 +179,25 @@ def test_strings_and_comments_do_not_count_as_nesting(tmp_path: Path) -> None:
     text = "\n".join(lines).replace("X", noise)
     path.write_text(f"{text}e = [{'0.5, ' * 40}]\n".ljust(files.MAX_TOML_BYTES, "#"), newline="")
     assert list(files.read_toml(path)) == ["a", "b", "c", "d", "e"]
+
+
+def test_an_os_error_is_explained_with_its_cause_and_remedy(tmp_path: Path) -> None:
+    path = tmp_path / "missing"
+    for remedy, ending in [("", ""), ("Create it.", " Create it.")]:
+        with pytest.raises(ConfigError) as raised, files.explain_os_errors("Cannot read it", path, remedy):
+            path.read_bytes()
+        assert str(raised.value) == f"Cannot read it: {os.strerror(errno.ENOENT)}.{ending}"
+
+
+def test_a_locked_directory_is_private_and_refuses_a_second_holder(tmp_path: Path) -> None:
+    directory = tmp_path / "records"
+    with files.locked_directory(directory, "notes", 0):
+        assert access_of(directory).is_private
+        second = files.locked_directory(directory, "notes", 0, DeadlineExceeded)
+        with pytest.raises(DeadlineExceeded, match=r"has kept the notes in .*records locked"), second:
+            pass
+    with files.locked_directory(directory, "notes", 0):
+        (directory / "file").touch()
+    below_a_file = files.locked_directory(directory / "file", "notes", 0)
+    with pytest.raises(ConfigError, match="Cannot store the notes in"), below_a_file:
+        pass

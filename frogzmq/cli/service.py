@@ -16,7 +16,7 @@ from frogzmq.commands import EXIT_CHECK_FAILED, new_app
 from frogzmq.compat import module_command
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.files import describe_os_error, expand_path, write_atomic
+from frogzmq.files import expand_path, explain_os_errors, write_atomic
 from frogzmq.fleet import systemd
 from frogzmq.fleet.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
 from frogzmq.platform import local_socket, processes
@@ -226,13 +226,11 @@ def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str,
 
 def _write_unit(path: Path, text: str) -> None:
     """Write the unit file. An existing file that this command did not write is kept as a backup."""
-    try:
+    with explain_os_errors(f"Cannot write {path}", path):
         make_private_dir(path.parent)
         if path.exists() and not path.read_bytes().startswith(systemd.UNIT_HEADER.encode()):
             backup = path.replace(path.with_name(f"{path.name}.bak"))
             print(f"Moved the previous unit to {backup}.")
-    except OSError as error:
-        raise ConfigError(f"Cannot write {path}: {describe_os_error(error, path)}.") from None
     # The address of a proxy or a package index may contain a password.
     write_atomic(path, text, "systemd unit", private=path.name == WORKER_UNIT_NAME)
 

@@ -25,7 +25,7 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import decode, describe_os_error
+from frogzmq.files import decode, explain_os_errors
 from frogzmq.platform import files
 from frogzmq.types import PeerId
 from frogzmq.wire.messages.base import Identity
@@ -127,7 +127,7 @@ def _create(path: Path) -> None:
         raise ConfigError(
             "This libzmq was built without CURVE, so it cannot encrypt. Install the official pyzmq wheel."
         )
-    try:
+    with explain_os_errors(f"Cannot create this machine's key at {path}", path):
         files.make_private_dir(path.parent)
         check_private(path.parent)
         public, secret = (key.decode() for key in zmq.curve_keypair())
@@ -142,18 +142,12 @@ def _create(path: Path) -> None:
                 files.rename_unless_exists(temp_path, path)
         finally:
             files.remove(temp_path)
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot create this machine's key at {path}: {describe_os_error(error, path)}."
-        ) from None
 
 
 def read_private(path: Path, description: str, max_bytes: int) -> bytes:
     """Read up to ``max_bytes`` of a file. Raises ``ConfigError`` if it is unreadable or not private."""
-    try:
+    with explain_os_errors(f"Cannot read {description} from {path}", path):
         fd = files.open_file(path, os.O_RDONLY, follow_symlinks=False)
-    except OSError as error:
-        raise ConfigError(f"Cannot read {description} from {path}: {error.strerror}.") from None
     with open(fd, "rb") as file:
         check_private(path.parent)
         check_private(path, fd)
@@ -165,10 +159,8 @@ def check_private(path: Path, fd: int | None = None) -> None:
 
     If ``path`` is already open as ``fd``, the open file is checked.
     """
-    try:
+    with explain_os_errors(f"Cannot read this machine's key from {path}", path):
         access = files.access_of(path if fd is None else fd)
-    except OSError as error:
-        raise ConfigError(f"Cannot read this machine's key from {path}: {error.strerror}.") from None
     kind = "directory" if access.is_directory else "file"
     if not access.is_own:
         raise ConfigError(

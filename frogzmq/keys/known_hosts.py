@@ -25,9 +25,8 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from frogzmq.config import explain
 from frogzmq.core.gossip.hosts import is_set, merge_records, with_flag
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, parse_json, write_atomic
+from frogzmq.files import locked_directory, parse_json, write_atomic
 from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private
-from frogzmq.platform.files import lock, make_private_dir, open_directory_lock
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import U63, Name
@@ -233,26 +232,12 @@ class KnownHosts:
     def edit(self) -> Iterator[KnownHostsData]:
         """Lock the file and yield its contents. Changes are saved atomically, unless the block raises."""
         directory = self.path.parent
-        try:
-            make_private_dir(directory)
+        if os.path.isdir(directory):
             check_private(directory)
-            fd = open_directory_lock(directory)
-        except OSError as error:
-            raise ConfigError(
-                f"Cannot store the list of known machines in {directory}: "
-                f"{describe_os_error(error, directory)}."
-            ) from None
-        try:
-            if not lock(fd, self._lock_timeout_s):
-                raise ConfigError(
-                    f"Another process has kept {self.path} locked for {self._lock_timeout_s:g} s. If a "
-                    "frogzmq command is suspended (Ctrl-Z), resume or end it, then try again."
-                )
+        with locked_directory(directory, "list of known machines", self._lock_timeout_s):
             contents = self.read()
             original_json = contents.model_dump_json()
             yield contents
             if contents.model_dump_json() != original_json:
                 text = KnownHostsData.model_validate(contents.model_dump()).model_dump_json(indent=1) + "\n"
                 write_atomic(self.path, text, "list of known machines", private=True)
-        finally:
-            os.close(fd)

@@ -24,7 +24,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
-from frogzmq.files import describe_os_error, read_json, write_atomic
+from frogzmq.files import explain_os_errors, read_json, write_atomic
 from frogzmq.local_launcher.scripts import find_command
 from frogzmq.platform import files
 from frogzmq.remote.concurrency import KeyLocks
@@ -95,7 +95,7 @@ def prepare(  # noqa: PLR0913  the options are keyword-only
     if not wanted.dependencies and not wanted.editables:
         return Path(sys.executable)
     base, sources = base or Installed.of_this_process(), _Sources(root, [root / name for name in data])
-    try:
+    with explain_os_errors(f"Cannot create the job's environment in {cache_dir}", cache_dir):
         key = _cache_key(root, wanted, base)
         files.make_private_dir(cache_dir)
         with _key_locks.hold((cache_dir, key), partial(_check_canceled, cancel)), ExitStack() as stack:
@@ -113,10 +113,6 @@ def prepare(  # noqa: PLR0913  the options are keyword-only
             )
             _build(job, wanted, sources)
             return _use(entry, log)
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot create the job's environment in {cache_dir}: {describe_os_error(error, cache_dir)}."
-        ) from None
 
 
 def variables(python: Path, root: Path, env: Mapping[str, str]) -> dict[str, str]:

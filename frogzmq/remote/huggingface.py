@@ -19,7 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
+from frogzmq.files import expand_path, explain_os_errors, read_json, write_atomic
 from frogzmq.platform.files import create_link, home_dir, remove
 from frogzmq.remote.concurrency import in_background
 
@@ -293,17 +293,13 @@ def prepare_cache(cache: Path, models: Mapping[str, Path], env: Mapping[str, str
     if not models:
         return {}
     cache = cache.absolute()
-    try:
+    with explain_os_errors(f"Cannot create the job's Hugging Face cache in {cache}", cache):
         if cache_dir(env) != cache:
             for source in (*cache_dir(env).glob("models--*"), *cache_dir(env).glob("kernels--*")):
                 with suppress(OSError):  # for example, another user's model in a shared cache
                     _mirror(source, cache / source.name, may_copy=False)
         for name, checkout in models.items():
             _mirror(checkout.absolute(), cache / _directory_name(_parse_name(name)[0]), may_copy=True)
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot create the job's Hugging Face cache in {cache}: {describe_os_error(error, cache)}."
-        ) from None
     variables = {name: os.fspath(cache) for name in ("HF_HUB_CACHE", *filter(env.get, _CACHE_OVERRIDES))}
     return {**variables, OFFLINE_VARIABLE: env.get(OFFLINE_VARIABLE) or "1"}
 

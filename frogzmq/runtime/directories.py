@@ -24,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, expand_path, read_json, write_atomic
+from frogzmq.files import expand_path, explain_os_errors, read_json, write_atomic
 from frogzmq.platform import files, local_socket, processes
 from frogzmq.platform.directories import machine_id, native_runtime_dir, native_state_dir
 from frogzmq.runtime import beacon, schedulers
@@ -125,18 +125,14 @@ def create(path: Path, source: str) -> Path:
             f"{source}: The socket path {path / SOCKET_NAME} is {path_bytes} bytes long, but Unix sockets "
             f"allow only {MAX_SOCKET_PATH}. Set FROGZMQ_RUNTIME_DIR to a shorter path."
         )
-    try:
+    remedy = "Set FROGZMQ_RUNTIME_DIR to a writable directory."
+    with explain_os_errors(f"{source}: Cannot create the directory {path}", path, remedy):
         if not path.is_dir():
             path.parent.mkdir(parents=True, exist_ok=True)
             files.make_private_dir(path)
         # In a world-writable parent, another user could have planted a symbolic link.
         may_be_link = path != _temporary_default() and path.name != PRIVATE_SUBDIR
         access = files.access_of(path, follow_symlinks=may_be_link)
-    except OSError as error:
-        raise ConfigError(
-            f"{source}: Cannot create the directory {path}: {describe_os_error(error, path)}. "
-            "Set FROGZMQ_RUNTIME_DIR to a writable directory."
-        ) from None
     _check_private(path, access, source)
     return path
 

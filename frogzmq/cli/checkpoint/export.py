@@ -14,7 +14,7 @@ from frogzmq.client.store import StoreClient
 from frogzmq.config import environment
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
-from frogzmq.files import check_parent_dir, expand_path
+from frogzmq.files import check_parent_dir, expand_path, explain_os_errors
 from frogzmq.store import states
 from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.store.disk import Store
@@ -87,13 +87,11 @@ def _check_destination(path: Path) -> None:
             f"{path.with_suffix('.safetensors')}."
         )
     if path.is_file():
-        try:
-            with path.open("rb") as file:
-                head = file.read(9)  # the header's length, and the start of its JSON
-        except OSError as error:
-            raise ConfigError(f"Cannot replace {path}: {error.strerror}. Choose another name.") from None
+        remedy = "Choose another name."
+        with explain_os_errors(f"Cannot replace {path}", path, remedy), path.open("rb") as file:
+            head = file.read(9)  # the header's length, and the start of its JSON
         if head and head[4:] != b"\0\0\0\0{":
-            raise ConfigError(f"{path} exists and is not a safetensors file. Choose another name.")
+            raise ConfigError(f"{path} exists and is not a safetensors file. {remedy}")
 
 
 def export_weights(name: str, path: Path, run_id: str, runtime: Path | None) -> None:

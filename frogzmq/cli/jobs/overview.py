@@ -11,6 +11,7 @@ from frogzmq.cli.jobs.ranking import rank_lines
 from frogzmq.cli.jobs.rows import job_row, worker_row
 from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
+from frogzmq.files import explain_os_errors
 from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
 from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.idle_workers import explain_idle_workers
@@ -103,10 +104,8 @@ def _write_csv(path: Path, text: str) -> None:
     if path == Path("-"):
         sys.stdout.buffer.write((printable_lines(text) if sys.stdout.isatty() else text).encode())
         return
-    try:
+    with explain_os_errors(f"--csv: Cannot write {path}", path, "Choose another file."):
         path.write_bytes(text.encode("utf-8-sig"))  # Excel needs the byte order mark to recognize UTF-8.
-    except OSError as error:
-        raise ConfigError(f"--csv: Cannot write {path}: {error.strerror}. Choose another file.") from None
 
 
 def _has_worker(answers: Answers) -> bool:

@@ -18,7 +18,7 @@ from frogzmq.commands import EXIT_ERROR, console
 from frogzmq.config import state_dir
 from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error
+from frogzmq.files import explain_os_errors
 from frogzmq.wire.reports import LogEntry, printable
 
 POLL_INTERVAL_S = 0.3
@@ -48,12 +48,8 @@ def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str
 
 
 def _read_entries(directory: Path) -> set[LogEntry]:
-    try:
+    with explain_os_errors(f"Cannot read the event log {directory / CURRENT_FILE}", directory):
         return set(read_log(directory))
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot read the event log {directory / CURRENT_FILE}: {describe_os_error(error, directory)}."
-        ) from None
 
 
 def _poll_log_file(directory: Path, follow: bool) -> Generator[set[LogEntry], None, None]:

@@ -21,7 +21,7 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import decode, read_toml
+from frogzmq.files import decode, explain_os_errors, read_toml
 from frogzmq.remote.dependencies import projects, syntax
 from frogzmq.remote.dependencies.requirements import TORCH_COMPANIONS, Dependency, Requirements
 from frogzmq.remote.dependencies.syntax import is_remote, pyproject, strings, table, tables
@@ -132,11 +132,8 @@ class _Reader:
         if not self._first_visit(path, constraints):
             return
         self.result.files.append(path)
-        try:
-            with _reporting(self._relative(path)):
-                text = decode(path.read_bytes())
-        except OSError as error:
-            raise ConfigError(f"Cannot read {self._relative(path)}: {error.strerror}.") from None
+        with explain_os_errors(f"Cannot read {self._relative(path)}", path), _reporting(self._relative(path)):
+            text = decode(path.read_bytes())
         for number, line in syntax.logical_lines(text):
             with _reporting(f"{self._relative(path)}, line {number}"):
                 for option, value in syntax.parse_line(line):

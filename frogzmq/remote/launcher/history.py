@@ -13,13 +13,13 @@ from typing import Literal
 from pydantic import BaseModel, ValidationError
 
 from frogzmq.client.job_metrics import FILE_NAME, read_metrics
-from frogzmq.errors import FrogError
-from frogzmq.files import write_atomic
+from frogzmq.errors import DeadlineExceeded, FrogError
+from frogzmq.files import locked_directory, write_atomic
 from frogzmq.platform import files
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Run
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.records import LOCK_TIMEOUT_S, locked
+from frogzmq.remote.launcher.records import LOCK_TIMEOUT_S
 from frogzmq.remote.worker.log import JobLog
 from frogzmq.wire.launch import JobMetrics, JobState, JobStatus
 
@@ -96,7 +96,7 @@ class History:
     def edit(self, launch_id: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[Launch]:
         """Lock a launch, which may be new, and save any changes. Raises ``FrogError``."""
         directory = self._directory / launch_id[:_NAME_CHARS]
-        with locked(directory, timeout_s):
+        with locked_directory(directory, "history of jobs", timeout_s, DeadlineExceeded):
             launch = next(iter(self.launches(launch_id)), None) or Launch(id=launch_id)
             before = launch.model_dump_json()
             yield launch

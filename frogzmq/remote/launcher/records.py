@@ -17,7 +17,7 @@ from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
-from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.files import describe_os_error, explain_os_errors, locked_directory, write_atomic
 from frogzmq.platform import files
 from frogzmq.store.disk import Store
 
@@ -218,7 +218,7 @@ class Records:
 
     @contextmanager
     def _edit_pins(self, store: Store) -> Iterator[dict[str, _PinnedLaunch]]:
-        with locked(self._directory, LOCK_TIMEOUT_S):
+        with locked_directory(self._directory, "launch records", LOCK_TIMEOUT_S, DeadlineExceeded):
             launches = dict((self._read("pins", _Pins) or _Pins()).launches)
             before = _pinned_digests(launches)
             yield launches
@@ -236,7 +236,8 @@ class Records:
             return None
 
     def _write(self, name: str, record: _Record) -> None:
-        _create(self._directory)
+        with explain_os_errors(f"Cannot store the launch record in {self._directory}", self._directory):
+            files.make_private_dir(self._directory)
         path = self._directory / f"{name}.json"
         write_atomic(path, record.model_dump_json(), "launch record", private=True)
         self._prune(kind=name.partition("-")[0])
@@ -249,30 +250,6 @@ class Records:
             paths = sorted(self._directory.glob(f"{kind}-*.json"), key=lambda path: path.stat().st_mtime_ns)
             for path in paths[:-MAX_RECORDS]:
                 files.remove(path)
-
-
-def _create(directory: Path) -> None:
-    try:
-        files.make_private_dir(directory)
-    except OSError as error:
-        reason = describe_os_error(error, directory)
-        raise ConfigError(f"Cannot store the launch record in {directory}: {reason}.") from None
-
-
-@contextmanager
-def locked(directory: Path, timeout_s: float) -> Iterator[None]:
-    """Create a directory of records, and keep other commands from changing it."""
-    _create(directory)
-    fd = files.open_directory_lock(directory)
-    try:
-        if not files.lock(fd, timeout_s):
-            raise DeadlineExceeded(
-                f"Another process has kept {directory} locked for {timeout_s:g} s. If a frogzmq command is "
-                "suspended (Ctrl-Z), resume or end it, then try again."
-            )
-        yield
-    finally:
-        os.close(fd)
 
 
 def _name_for(kind: str, directory: Path) -> str:

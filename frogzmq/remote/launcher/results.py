@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import describe_os_error
+from frogzmq.errors import FrogError
+from frogzmq.files import explain_os_errors
 from frogzmq.platform import files
 from frogzmq.remote.launcher.destination import Destination
 from frogzmq.remote.launcher.differences import Comparison
@@ -92,7 +92,8 @@ class Delivery:
         outputs: dict[str, list[Machine]] = {}
         for machine, snapshot in offers:
             outputs.setdefault("".join(snapshot), []).append(machine)
-        try:
+        problem = f"Cannot store the {self._what} in {self._name}"
+        with explain_os_errors(problem, self._directory, self._advice("DIR")):
             is_new = not self._directory.exists()
             self._directory.mkdir(parents=True, exist_ok=True)
             # The lock of the staging directory also serializes deliveries.
@@ -103,11 +104,6 @@ class Delivery:
             if is_new and (mode := incoming.directories.get("")):
                 with suppress(OSError):
                     self._directory.chmod(mode[1])
-        except OSError as error:
-            raise ConfigError(
-                f"Cannot store the {self._what} in {self._name}: "
-                f"{describe_os_error(error, self._directory)}. {self._advice('DIR')}"
-            ) from None
         return is_complete
 
     def _advice(self, directory: str) -> str:

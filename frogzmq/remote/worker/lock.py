@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error
+from frogzmq.files import explain_os_errors
 from frogzmq.platform import files
 from frogzmq.remote.worker.settings import worker_dir
 from frogzmq.runtime.upgrade import WORKER_LOCK, own_worker_locks
@@ -26,11 +26,9 @@ UPGRADE_LOCK_NAME = "upgrade.lock"
 def exclusive(state: Path) -> Iterator[None]:
     """Raise ``ConfigError`` if this peer already has a worker."""
     path = worker_dir(state) / LOCK_NAME
-    try:
+    with explain_os_errors(f"Cannot create {path}", path):
         files.make_private_dir(path.parent)
         fd = files.open_file(path, os.O_RDWR | os.O_CREAT, private=True)
-    except OSError as error:
-        raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
     try:
         if not files.lock_for_process(fd, 0):
             if not _names_this_protocol(fd):

@@ -13,7 +13,7 @@ from typing import TypeVar
 from frogzmq import __version__
 from frogzmq.client.job_metrics import read_metrics
 from frogzmq.errors import ConfigError, FrogError, WireError
-from frogzmq.files import describe_os_error, disk_of
+from frogzmq.files import disk_of, explain_os_errors
 from frogzmq.keys.keys import KeyPair, peer_id_of
 from frogzmq.platform import files
 from frogzmq.platform.memory import total_memory
@@ -319,12 +319,8 @@ class Worker:
             record.devices = self._check_acceptable(spec)
             if no_space:
                 raise ConfigError(no_space)
-            try:
+            with explain_os_errors(f"Cannot create {directory}", directory):
                 files.make_private_dir(directory)
-            except OSError as error:
-                raise ConfigError(
-                    f"Cannot create {directory}: {describe_os_error(error, directory)}."
-                ) from None
             record.save(directory)
         except FrogError as error:
             self._log_refusal(sealed.sender, spec.id, f"Refused job {spec.full_name} from {name}. {error}")

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict
 
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, file_version, parse_json, write_atomic
+from frogzmq.files import file_version, locked_directory, parse_json, write_atomic
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.keys.known_hosts import Key, KnownHost, KnownHosts
 from frogzmq.platform import files
@@ -103,20 +103,7 @@ class SettingsFile:
     @contextmanager
     def edit(self) -> Iterator[WorkerSettings]:
         """Lock the file and yield the settings. Changes are saved, unless the block raises."""
-        directory = self.path.parent
-        try:
-            files.make_private_dir(directory)
-            fd = files.open_directory_lock(directory)
-        except OSError as error:
-            raise ConfigError(
-                f"Cannot store the {_DESCRIPTION} in {directory}: {describe_os_error(error, directory)}."
-            ) from None
-        try:
-            if not files.lock(fd, LOCK_TIMEOUT_S):
-                raise ConfigError(
-                    f"Another process has kept {self.path} locked for {LOCK_TIMEOUT_S:g} s. If a frogzmq "
-                    "command is suspended (Ctrl-Z), resume or end it, then try again."
-                )
+        with locked_directory(self.path.parent, _DESCRIPTION, LOCK_TIMEOUT_S):
             settings = self.read()
             original = settings.model_copy(deep=True)
             yield settings
@@ -124,8 +111,6 @@ class SettingsFile:
                 omitted = None if settings.draining else {"draining"}  # older releases refuse this field
                 text = settings.model_dump_json(indent=1, exclude=omitted)
                 write_atomic(self.path, text + "\n", _DESCRIPTION, private=True)
-        finally:
-            os.close(fd)
 
 
 class Policy:

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.files import explain_os_errors, write_atomic
 from frogzmq.workbench.campaign.figures import LOSS_DIGITS, Cell, SystemStats, cells
 from frogzmq.workbench.campaign.record import Record
 from frogzmq.workbench.campaign.systems import GLOO
@@ -66,12 +65,8 @@ def write_report(records: Sequence[Record], directory: Path, *, plots: bool = Tr
     if plots:
         # Import this before creating anything, because it fails if matplotlib is missing.
         from frogzmq.workbench.campaign.plots import draw
-    try:
+    with explain_os_errors(f"Cannot create the directory {directory}", directory):
         directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot create the directory {directory}: {describe_os_error(error, directory)}"
-        ) from None
     if plots:
         plot_files = [draw(record, directory, f"{number}-") for number, record in enumerate(records, 1)]
     path = directory / "report.md"
