@@ -51,14 +51,15 @@ def exit_on_error() -> Iterator[None]:
         sys.exit(0)
 
 
-def print_progress(text: str) -> None:
+def print_note(text: str) -> None:
+    """Print a command's progress or warning on stderr."""
     with suppress(OSError):  # the terminal may be closed
-        sys.stderr.write(printable_lines(f"{text}\n"))
+        print(printable_lines(f"{text}\n"), end="", file=sys.stderr, flush=True)
 
 
 def report_unknown_variables() -> None:
     for text in unknown_variables():
-        print(f"frogzmq: warning: {text}", file=sys.stderr)
+        print_note(f"frogzmq: warning: {text}")
 
 
 class Commands(TyperGroup):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.commands import EXIT_CHECK_FAILED, print_progress
+from frogzmq.commands import EXIT_CHECK_FAILED, print_note
 from frogzmq.fleet import UPGRADE_TIMEOUT_S
 from frogzmq.text import format_bytes
 
@@ -60,7 +60,7 @@ def add(
     """
     from frogzmq.fleet.add import add as add_machines
 
-    machines = add_machines(runtime, targets, python, allow or [], hours, timeout, print_progress, now=now)
+    machines = add_machines(runtime, targets, python, allow or [], hours, timeout, print_note, now=now)
     _print_results(machines)
 
 
@@ -85,7 +85,7 @@ def upgrade(
     from frogzmq.fleet.upgrade import upgrade as upgrade_machines
 
     names = [name.strip() for text in on or [] for name in text.split(",")]
-    _print_results(upgrade_machines(runtime, names, timeout, print_progress, now=now))
+    _print_results(upgrade_machines(runtime, names, timeout, print_note, now=now))
 
 
 def _print_results(machines: list[Participant]) -> None:

@@ -7,7 +7,6 @@ the CLI reference, so they are plain text without backticks.
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -18,10 +17,9 @@ from frogzmq.cli import hook_options, options
 from frogzmq.cli.fleet import add, upgrade
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
+from frogzmq.commands import EXIT_CHECK_FAILED, new_app, print_note, report_unknown_variables, show_version
 from frogzmq.config import as_range, locate_runtime_dir
 from frogzmq.errors import ConfigError
-from frogzmq.text import printable_lines
 
 SECTIONS = {
     "First steps": ("add", "invite", "join", "worker", "run"),
@@ -262,11 +260,10 @@ def run(  # noqa: PLR0913  one parameter per option
 
 def _last_output(outputs: list[str] | None) -> str | None:
     if outputs and len(set(outputs)) > 1:
-        text = (
+        print_note(
             f"frogzmq run: warning: --output was given {len(outputs)} times, and only {outputs[-1]} is "
             "brought back. Let the script write all its results into one directory."
         )
-        print(printable_lines(text), file=sys.stderr)
     return outputs[-1] if outputs else None
 
 

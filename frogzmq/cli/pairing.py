@@ -20,7 +20,7 @@ from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_route
 from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
 from frogzmq.client.peer_query import ensure_persistent_peer, read_snapshot
 from frogzmq.client.snapshot import MachineStatus
-from frogzmq.commands import console
+from frogzmq.commands import console, print_note
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.core.connections.authorization import Source
 from frogzmq.core.connections.contact import other_protocol_text
@@ -59,7 +59,7 @@ def print_public_key(runtime: Path | None) -> None:
     """Print this machine's public key to stdout, creating it if needed, and a hint to stderr."""
     pair = keys.load_or_create(state_dir(locate_peer_files(runtime)[0]))
     peer_id = keys.peer_id_of(pair.public)
-    print(f"This is peer {peer_id}. On the other machine, run: frogzmq allow KEY ADDRESS", file=sys.stderr)
+    print_note(f"This is peer {peer_id}. On the other machine, run: frogzmq allow KEY ADDRESS")
     print(keys.format_key(pair.public))
 
 
@@ -160,10 +160,9 @@ def _entry(contents: KnownHostsData, machine: NamedMachine) -> KnownHost:
 def _explain_replication(query_error: str) -> None:
     """Print when the other machines will learn of a change. ``query_error`` is set if no peer answered."""
     if query_error:
-        print(
+        print_note(
             "frogzmq: warning: The other machines have not been notified, because no peer is responding on "
-            "this machine. Start one with `frogzmq peer`.",
-            file=sys.stderr,
+            "this machine. Start one with `frogzmq peer`."
         )
     else:
         print("Connected machines apply this within seconds, and offline machines when they reconnect.")
@@ -235,7 +234,7 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
     else:
         print("No other machine is known. To pair one, create a token with `frogzmq invite`.")
     if query_error:
-        print(f"({query_error})", file=sys.stderr)
+        print_note(f"({query_error})")
 
 
 def report_other_protocols(runtime: Path | None) -> bool:
@@ -243,7 +242,7 @@ def report_other_protocols(runtime: Path | None) -> bool:
     machines = read_machines(locate_runtime_dir(explicit=runtime)[0])[0]
     messages = [machine.mismatch for machine in machines if machine.mismatch]
     for message in messages:
-        print(f"frogzmq: A machine is left out. {message}", file=sys.stderr)
+        print_note(f"frogzmq: A machine is left out. {message}")
     return bool(messages)
 
 
@@ -271,10 +270,9 @@ def invite_many(valid_for: str, output: Path | None) -> None:
         path = expand_path(output, environment(), "--output").absolute()
         write_invitation(path, invitation)
         variable = f"FROGZMQ_INVITATION_FILE to {path} or a copy of it"
-    print(
+    print_note(
         f"Machines can enroll with this invitation until {invitation.expiry_text}, so keep it private.\n"
-        f"On each one, set {variable}, and set FROGZMQ_ENROLL_DIR or FROGZMQ_ENROLL_HOSTS.",
-        file=sys.stderr,
+        f"On each one, set {variable}, and set FROGZMQ_ENROLL_DIR or FROGZMQ_ENROLL_HOSTS."
     )
 
 
@@ -296,12 +294,11 @@ def invite(runtime: Path | None, valid_for: str) -> None:
         ]
     address_text = ", ".join(token.endpoints) or "an address that `frogzmq join` discovers on the LAN"
     expiry_text = time.strftime("%Y-%m-%d %H:%M", time.localtime(expires_at))
-    print(
+    print_note(
         f"The token below can be used once, until {expiry_text}. On the other machine, run: "
         "frogzmq join TOKEN\n"
         f"That machine will connect to {address_text}. Anyone with the token can join, so share it "
-        "privately.",
-        file=sys.stderr,
+        "privately."
     )
     print(keys.write_token(token))
 
@@ -341,7 +338,7 @@ def join(runtime: Path | None, text: str) -> None:
         print(f"Connected to {link.name}. Run `frogzmq peers` to list all machines in the cluster.")
     else:
         reason = link.reason or link.tried or ""
-        print(f"frogzmq: Not connected to {other.name} yet (state: {link.state}). {reason}", file=sys.stderr)
+        print_note(f"frogzmq: Not connected to {other.name} yet (state: {link.state}). {reason}")
 
 
 def _read_token_argument(text: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from pathlib import Path
 from typing import Annotated
@@ -12,7 +11,7 @@ import typer
 
 from frogzmq.cli import worker as worker_commands
 from frogzmq.client.peer_query import PeerQuery
-from frogzmq.commands import EXIT_CHECK_FAILED, new_app
+from frogzmq.commands import EXIT_CHECK_FAILED, new_app, print_note
 from frogzmq.compat import module_command
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
@@ -175,9 +174,7 @@ def run(
 
     deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
     if (pid := _peer_pid(_directory())) is not None:
-        print(
-            f"Waiting for the peer that is already running (pid {pid}) to exit.", file=sys.stderr, flush=True
-        )
+        print_note(f"Waiting for the peer that is already running (pid {pid}) to exit.")
     while _peer_pid(_directory()) is not None and time.monotonic() < deadline:
         time.sleep(TAKEOVER_POLL_INTERVAL_S)
     raise typer.Exit(run_peer())
@@ -257,10 +254,9 @@ def _set_up_lingering(enable: bool) -> None:
         else:
             print("Enabled lingering: the peer starts at boot and keeps running after you log out.")
             return
-    print(
+    print_note(
         f"frogzmq: warning: {problem}, so the peer runs only while you are logged in. To keep it running: "
-        f"sudo loginctl enable-linger {current_user()}",
-        file=sys.stderr,
+        f"sudo loginctl enable-linger {current_user()}"
     )
 
 

@@ -19,7 +19,7 @@ from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.cli.progress import ProgressBars
 from frogzmq.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
 from frogzmq.client.store import CatalogRow, StoreClient
-from frogzmq.commands import EXIT_ERROR, console, new_app
+from frogzmq.commands import EXIT_ERROR, console, new_app, print_note
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
 from frogzmq.runtime.directories import is_listening
@@ -63,12 +63,12 @@ def add(
     with StoreClient(runtime, persistent=True) as client:
         client.refresh()
     print(manifest.digest, flush=True)
-    _note(
+    print_note(
         f"Added {path} ({format_bytes(manifest.size)}). To fetch it on another machine, run: "
         f"frogzmq store get {manifest.digest[:SHOWN_DIGEST_CHARS]} DEST"
     )
     if not was_running:
-        _note("Started this machine's peer to serve it. `frogzmq peer --stop` stops the peer.")
+        print_note("Started this machine's peer to serve it. `frogzmq peer --stop` stops the peer.")
 
 
 @app.command()
@@ -111,7 +111,7 @@ def get(
         )
         entry = store.entry(digest)
     size = f" ({format_bytes(entry.size)})" if entry else ""
-    _note(f"{dest} was already up to date{size}." if was_intact else f"Wrote {dest}{size}.")
+    print_note(f"{dest} was already up to date{size}." if was_intact else f"Wrote {dest}{size}.")
 
 
 @app.command("list")
@@ -259,7 +259,3 @@ def _print_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None
     for row in rows:  # names and labels must not be able to send commands to the terminal
         table.add_row(*(Text("".join(char if char.isprintable() else "?" for char in cell)) for cell in row))
     console().print(table)
-
-
-def _note(text: str) -> None:
-    print(text, file=sys.stderr)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from frogzmq.commands import EXIT_CHECK_FAILED, print_progress
+from frogzmq.commands import EXIT_CHECK_FAILED, print_note
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fleet import UPGRADE_TIMEOUT_S, ssh
 from frogzmq.fleet.agent import Agent, Command
@@ -174,7 +174,7 @@ def continue_bundle(installation: Installation, options: Options, notify: Callab
             with ThreadPoolExecutor(1) as executor:  # a signal interrupts only the main thread
                 ssh.serve(lambda request: executor.submit(agent.call, **request).result())
             return 0
-        machine = Participant(platform.node(), f"python3 {sys.argv[0]}", print_progress, agent)
+        machine = Participant(platform.node(), f"python3 {sys.argv[0]}", print_note, agent)
         for_all([machine], Participant.check)
         roll_out([machine], UPGRADE_TIMEOUT_S, now=False)
         notify(summarize([machine]))

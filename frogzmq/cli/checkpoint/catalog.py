@@ -15,7 +15,7 @@ from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.client.jobs import derive_job_name
 from frogzmq.client.peer_query import read_snapshot
 from frogzmq.client.store import StoreClient
-from frogzmq.commands import EXIT_ERROR, console
+from frogzmq.commands import EXIT_ERROR, console, print_note
 from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
 from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
@@ -67,7 +67,7 @@ class CheckpointCatalog:
         client.refresh()
         # Wait even if a checkpoint is known already, because the other machines may have a newer one.
         if wait_s := read_snapshot(locate_runtime_dir(explicit=runtime)[0]).discovery_left_s:
-            print("This machine's peer has just started. Waiting for the other machines.", file=sys.stderr)
+            print_note("This machine's peer has just started. Waiting for the other machines.")
             time.sleep(wait_s)
         self.is_partial = report_other_protocols(runtime)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 from frogzmq.cli.checkpoint.catalog import CheckpointCatalog, Listing
 from frogzmq.cli.progress import progress_bar
 from frogzmq.client.store import StoreClient
+from frogzmq.commands import print_note
 from frogzmq.config import environment
 from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
@@ -63,15 +63,11 @@ class _Weights:
         step = self.state.position.step
         print(f"Wrote {len(self.tensors)} tensors ({size}) from step {step} of {source} to {path}.")
         if self.omitted:
-            _note(
+            print_note(
                 f"The file lacks {len(self.omitted)} frozen tensors, such as {self.omitted[0]}, which "
                 'frozen="verify" does not save. Load the base model first, and then this file with '
                 "strict=False."
             )
-
-
-def _note(text: str) -> None:
-    print(text, file=sys.stderr)
 
 
 def _check_destination(path: Path) -> None:
@@ -152,7 +148,7 @@ def _export_job(
     first = runs[0][0]
     source = f"job {first.label.job!r} (run {first.run})"
     if len(runs) > 1:
-        _note(
+        print_note(
             f"Job {name!r} has {len(runs)} runs. Using {first.run}, which saved a checkpoint last. To choose "
             "another, see `frogzmq checkpoint list` and pass --run."
         )
@@ -169,7 +165,9 @@ def _export_job(
         except ConfigError:
             raise
         except FrogError as error:
-            _note(f"Skipping the checkpoint for step {listing.label.step} on {listing.machines}: {error}")
+            print_note(
+                f"Skipping the checkpoint for step {listing.label.step} on {listing.machines}: {error}"
+            )
         else:
             weights.report(path, source)
             return

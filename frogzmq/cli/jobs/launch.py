@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import sys
-from contextlib import suppress
 from pathlib import PurePath
 
 from frogzmq.cli.jobs.display import JobDisplay
+from frogzmq.commands import print_note
 from frogzmq.config import as_range
 from frogzmq.errors import ConfigError
 from frogzmq.programs.hooks import Hooks
@@ -42,10 +42,7 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
             return launch_jobs(command, options, display)
     except BrokenPipeError:
         sys.stdout = None  # prevents a failing flush at interpreter exit
-        with suppress(OSError):
-            print(
-                "frogzmq run: The output was closed. The job continues; see `frogzmq jobs`.", file=sys.stderr
-            )
+        print_note("frogzmq run: The output was closed. The job continues; see `frogzmq jobs`.")
         return EXIT_BROKEN_PIPE
 
 
@@ -59,8 +56,7 @@ def _check_team_checkpoint(command: CommandLine, hooks: Hooks | None) -> None:
             "Leave it out to keep the checkpoint in the directory of --output, which is brought back."
         )
     if not hooks.checkpoint and command.output is None:
-        print(
+        print_note(
             "frogzmq run: warning: Without --output DIR, the results and the checkpoint are not brought "
-            "back, and this command cannot resume.",
-            file=sys.stderr,
+            "back, and this command cannot resume."
         )

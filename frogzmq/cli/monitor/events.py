@@ -14,7 +14,7 @@ from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.client.machines import NamedMachine, find_machine, list_machines
 from frogzmq.client.peer_query import PeerQuery, read_snapshot
-from frogzmq.commands import EXIT_ERROR, console
+from frogzmq.commands import EXIT_ERROR, console, print_note
 from frogzmq.config import state_dir
 from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.errors import ConfigError
@@ -92,7 +92,7 @@ def _poll_cluster(directory: Path, name: str) -> Generator[set[LogEntry], None, 
         for row in rows.values():
             if selected is None and not row["answers"]:
                 text = f"Cannot get the events of {row['name']}, because its state is {row['state']!r}."
-                print(f"frogzmq: {text}", file=sys.stderr)
+                print_note(f"frogzmq: {text}")
         names = {str(machine.peer): printable(machine.name) for machine in machines}
         while True:
             sources = dict.fromkeys(local_entries, str(local.peer)) | feed.state.events

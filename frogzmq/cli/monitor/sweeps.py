@@ -6,7 +6,6 @@ The page has no password. It gets a sweep's name, and only metrics and states fo
 from __future__ import annotations
 
 import math
-import sys
 import threading
 import time
 from collections import Counter
@@ -16,6 +15,7 @@ from pathlib import Path
 from frogzmq.cli.jobs.ranking import Metrics, best_model, rank_lines
 from frogzmq.cli.monitor.fabric import Row
 from frogzmq.client.peer_query import PeerQuery
+from frogzmq.commands import print_note
 from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
 from frogzmq.remote.launcher.cluster import Cluster, Survey
@@ -120,7 +120,7 @@ class SweepFeed:
             time.sleep(SURVEY_INTERVAL_S)
 
     def _record_while_wanted(self, cluster: Cluster) -> None:
-        recorder = Recorder(cluster, lambda text: print(text, file=sys.stderr))
+        recorder = Recorder(cluster, print_note)
         while self._is_wanted.is_set():
             self._is_wanted.clear()
             cluster.require_peer()
