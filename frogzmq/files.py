@@ -346,12 +346,15 @@ def describe_os_error(error: OSError, path: Path) -> str:
 
 
 @contextmanager
-def explain_os_errors(problem: str, path: Path, remedy: str = "") -> Iterator[None]:
+def explain_os_errors(
+    problem: str, path: Path, remedy: str = "", *, if_full: type[FrogError] = ConfigError
+) -> Iterator[None]:
     """Convert an OS error at ``path`` into a ``ConfigError`` that states the problem, cause and remedy."""
     try:
         yield
     except OSError as error:
-        raise ConfigError(f"{problem}: {describe_os_error(error, path)}. {remedy}".rstrip()) from None
+        kind = if_full if error.errno in DISK_FULL_ERRNOS else ConfigError
+        raise kind(f"{problem}: {describe_os_error(error, path)}. {remedy}".rstrip()) from None
 
 
 @contextmanager

@@ -12,11 +12,11 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, StoreFull, WireError
-from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error, disk_of
+from frogzmq.files import disk_of, explain_os_errors
 from frogzmq.platform import files
 from frogzmq.store import listing, staging, states
 from frogzmq.store.disk import MissingChunks, Store
@@ -176,13 +176,8 @@ def _exists(dest: Path) -> ConfigError:
     )
 
 
-@contextmanager
-def _explain_errors(dest: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
-        raise kind(f"Cannot write to {dest}: {describe_os_error(error, dest)}.") from error
+def _explain_errors(dest: Path) -> AbstractContextManager[None]:
+    return explain_os_errors(f"Cannot write to {dest}", dest, if_full=StoreFull)
 
 
 def _read_listing(store: Store, manifest: ContentManifest) -> list[FileEntry]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import tempfile
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.errors import ConfigError, IntegrityError, StoreFull
-from frogzmq.files import DISK_FULL_ERRNOS, describe_os_error
+from frogzmq.files import explain_os_errors
 from frogzmq.platform import files
 from frogzmq.platform.files import DIRECT_READ_ALIGNMENT
 from frogzmq.platform.shared_memory import is_memory_backed
@@ -151,13 +151,6 @@ class OffloadFile:
         with tempfile.TemporaryFile(dir=self.directory, prefix="frogzmq-weights-") as file:
             return WeightFile(os.dup(file.fileno()), f"of converted weights in {self.directory}")
 
-    @contextmanager
-    def _explaining_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
-            raise kind(
-                f"Cannot write the converted weights to {self.directory}: "
-                f"{describe_os_error(error, self.directory)}. {_OTHER_FOLDER}"
-            ) from None
+    def _explaining_errors(self) -> AbstractContextManager[None]:
+        problem = f"Cannot write the converted weights to {self.directory}"
+        return explain_os_errors(problem, self.directory, _OTHER_FOLDER, if_full=StoreFull)

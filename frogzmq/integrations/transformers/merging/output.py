@@ -23,7 +23,7 @@ from transformers.utils import CONFIG_NAME, GENERATION_CONFIG_NAME, SAFE_WEIGHTS
 from transformers.utils import logging as progress
 
 from frogzmq.errors import ConfigError, StoreFull
-from frogzmq.files import DISK_FULL_ERRNOS, check_parent_dir, describe_os_error, disk_of
+from frogzmq.files import check_parent_dir, disk_of, explain_os_errors
 from frogzmq.integrations.transformers.merging.adapter import Steps
 from frogzmq.integrations.transformers.merging.base import Base
 from frogzmq.integrations.transformers.sizes import streamable_weights, tied_names
@@ -70,19 +70,14 @@ def write_model(base: Base, steps: Steps, companions: dict[str, Path], directory
 
 @contextmanager
 def _explaining_write_errors(output: Path) -> Iterator[None]:
-    try:
+    remedy = "Free up space or check the permissions, or name a directory on another disk."
+    with explain_os_errors(f"Cannot write the merged model to {output}", output, remedy, if_full=StoreFull):
         try:
             yield
         except SafetensorError as error:  # only its text has the system's error code
             if match := re.search(r"os error (\d+)", str(error)):
                 raise OSError(int(match[1]), os.strerror(int(match[1])), None, int(match[1])) from error
             raise
-    except OSError as error:
-        kind = StoreFull if error.errno in DISK_FULL_ERRNOS else ConfigError
-        raise kind(
-            f"Cannot write the merged model to {output}: {describe_os_error(error, output)}. Free up space "
-            "or check the permissions, or name a directory on another disk."
-        ) from None
 
 
 def _check_space(base: Base, companions: dict[str, Path], output: Path) -> None:
