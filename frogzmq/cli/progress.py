@@ -5,8 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeAlias
 
 from frogzmq.compat import Self
@@ -69,13 +68,6 @@ class ProgressBars:
             self._display.console.print(printable_lines(text), markup=False, emoji=False, soft_wrap=True)
         else:
             print(printable_lines(text), file=sys.stderr, flush=True)
-
-
-@contextmanager
-def progress_bar(description: str) -> Iterator[Report]:
-    """Show a single bar, and yield the function that updates it."""
-    with ProgressBars() as bars:
-        yield bars.reporter(description)
 
 
 def _new_display() -> Progress:

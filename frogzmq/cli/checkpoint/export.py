@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from frogzmq.cli.checkpoint.catalog import CheckpointCatalog, Listing
-from frogzmq.cli.progress import progress_bar
+from frogzmq.cli.progress import ProgressBars
 from frogzmq.client.store import StoreClient
 from frogzmq.commands import print_note
 from frogzmq.config import environment
@@ -55,7 +55,8 @@ class _Weights:
     def write(self, path: Path, read_chunk: states.ReadChunk) -> None:
         position = self.state.position
         metadata = {"step": str(position.step), "run_id": position.run_id}
-        with progress_bar(f"Exporting step {position.step}") as progress:
+        with ProgressBars() as bars:
+            progress = bars.reporter(f"Exporting step {position.step}")
             states.write_safetensors(path, self.tensors, read_chunk, metadata=metadata, progress=progress)
 
     def report(self, path: Path, source: str) -> None:

@@ -56,7 +56,7 @@ def show_jobs(
         jobs = jobs_of(named)
     if isinstance(named, Sweep):
         ranking = rank_lines(named, sort, descending=descending)
-        written = next((launch.lines for launch in cluster.history.launches(named.id)), {})
+        written = next((launch.lines for launch in cluster.history.launches(named.place.id)), {})
         if csv:
             _write_csv(csv, sweep_csv(named, ranking, written))
         elif not as_json:

@@ -46,12 +46,8 @@ class Sweep:
         return self.jobs[0].info
 
     @property
-    def id(self) -> str:
-        return self.place.id
-
-    @property
     def job_id(self) -> str:
-        return self.id
+        return self.place.id
 
     @property
     def full_name(self) -> str:

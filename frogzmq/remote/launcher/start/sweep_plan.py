@@ -115,7 +115,7 @@ class SweepPlan:
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: Display) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
         launch = next((past for past in history.launches() if (past.root, past.sweep_file) == origin), None)
-        sweep = next((sweep for sweep in list_sweeps(jobs) if launch and sweep.id == launch.id), None)
+        sweep = next((sweep for sweep in list_sweeps(jobs) if launch and sweep.place.id == launch.id), None)
         if launch is None or sweep is None:
             raise ConfigError(
                 f"--rerun: This machine's history has no sweep of {self._file} from this directory. To run "
@@ -128,7 +128,7 @@ class SweepPlan:
         require_same_protocol(problem, earlier if numbers else sweep.lines.values())
         if not numbers:
             display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
-        self.id, self._name, self._before = sweep.id, sweep.place.name, launch.lines
+        self.id, self._name, self._before = sweep.place.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
         if finished := [
             n for n, job in sweep.lines.items() if n in numbers and job.label == JobState.FINISHED
