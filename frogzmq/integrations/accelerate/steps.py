@@ -52,7 +52,7 @@ class Steps:
         has_result: Whether the current step has had its backward pass. Clear it before the team moves on.
         own_steps: How many steps the script has seen.
         own_batches: How many batches it has trained on, including placeholders.
-        followers: With DiLoCo, the schedulers that are stepped in the loop, and so follow the team's step.
+        synced_schedulers: With DiLoCo, those that the loop steps, which are kept at the team's step.
     """
 
     def __init__(self, team: Team, parts: Parts, accumulation_steps: int, uses_diloco: bool) -> None:
