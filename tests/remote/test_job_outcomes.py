@@ -31,7 +31,7 @@ if code == "import":
 sys.exit(int(code))
 """
 NEVER_SET_ASIDE = "from frogzmq.remote.worker import health; health.QUICK_FAILURE_S = 0.0"
-WAYS = {
+METHODS = {
     "direct": [],
     "queued": ["--queue"],
     "retried": ["--queue", "--retries", "1"],
@@ -101,13 +101,13 @@ def ending_in(text):
     return ending
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_every_way_has_the_same_outcome(laptop, tmp_path, case, way):
-    options = ["--on", "a,b", "--output", "out", *case.options, *WAYS[way]]
+def test_every_launch_method_has_the_same_outcome(laptop, tmp_path, case, method):
+    options = ["--on", "a,b", "--output", "out", *case.options, *METHODS[method]]
     arguments = ["run", *options, "train.py", str(tmp_path), *case.codes]
     text = ""
-    if way == "reattached":
+    if method == "reattached":
         with Command(laptop, *arguments) as launch:
             text = launch.finish()
         arguments = ["logs", "-f", "train.py"]
@@ -126,16 +126,16 @@ def test_every_way_has_the_same_outcome(laptop, tmp_path, case, way):
     assert [Path("out", name).read_text() for name in "ab"] == case.codes
     [job] = json.loads(laptop.frogzmq("jobs", "--json", "train.py"))["jobs"]
     assert job["state"] == case.ending.removeprefix("was ")
-    if way == "retried" and case.ending == "failed":
+    if method == "retried" and case.ending == "failed":
         assert job["attempt"] == 2
     with Command(laptop, "logs", "-f", "train.py") as afterward:
         assert ending_in(afterward.finish(case.exit_code)) == case.ending
 
 
-@pytest.mark.parametrize("way", ["direct", "queued"])
-def test_a_frozen_worker_blocks_neither_the_output_nor_the_stop_of_another(cluster, laptop, tmp_path, way):
+@pytest.mark.parametrize("method", ["direct", "queued"])
+def test_a_frozen_worker_blocks_neither_the_output_nor_the_stop_of_another(cluster, laptop, tmp_path, method):
     frozen = cluster.machines[2].worker
-    options = ["--on", "a,b", "--output", "out", *ELASTIC, *WAYS[way]]
+    options = ["--on", "a,b", "--output", "out", *ELASTIC, *METHODS[method]]
     with Command(laptop, "run", *options, "train.py", str(tmp_path), "never", "never") as command:
         command.expect("started on", 2)
         frozen.send_signal(signal.SIGSTOP)

@@ -269,6 +269,7 @@ for batch in team.batches(torch.ones(64, 1), 8, steps=10**6):
 """
 
 
+@pytest.mark.table("queue")
 @pytest.mark.torch
 def test_a_detached_job_restarts_a_member_and_ends_when_too_few_machines_are_left(cluster):
     laptop = cluster.machines[0]

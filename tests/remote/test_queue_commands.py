@@ -208,6 +208,7 @@ def test_jobs_wait_while_their_keeper_is_off_and_one_that_needs_an_absent_worker
     assert site.starts() == ["single", "pair", "pair"]
 
 
+@pytest.mark.table("queue")
 def test_the_lines_of_a_keeper_that_is_off_can_be_stopped_and_moved(site):
     site.open_gate()
     site.a.frogzmq("worker", "pause")
@@ -344,6 +345,7 @@ def test_a_denied_launcher_still_sees_its_history(site):
     assert site.wait_for(name, state="stopped")["reason"] == "laptop is no longer allowed to run jobs on a."
 
 
+@pytest.mark.table("queue")
 def test_the_log_of_a_detached_job_outlasts_the_jobs_of_other_machines(site):
     site.open_gate()
     command = (

@@ -107,6 +107,7 @@ def pip_install(tmp_path, monkeypatch):
     return lambda wheel: subprocess.run([*command, wheel], cwd=tmp_path, check=True)
 
 
+@pytest.mark.table("queue")
 @pytest.mark.integration
 @pytest.mark.cold_start
 @pytest.mark.timeout(300)
