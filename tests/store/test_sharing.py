@@ -187,7 +187,8 @@ def test_put_needs_no_torch_and_leaves_a_peer_running(tmp_path, files):
 def test_progress_without_a_terminal_is_an_occasional_line(capsys, monkeypatch):
     now = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    with progress.progress_bar("Fetching") as report:
+    with progress.ProgressBars() as bars:
+        report = bars.reporter("Fetching")
         for now[0] in range(8):
             report(int(now[0]) << 20, 10 << 20)
     assert capsys.readouterr() == ("", "Fetching: 5.0 MiB of 10.0 MiB (50%)\n")
