@@ -71,6 +71,14 @@ def test_a_fixed_job_reports_the_exit_code_of_the_cause():
     assert job.result == (Ending.FAILED, 7)
 
 
+@pytest.mark.parametrize(("codes", "expected"), [((1, 130), 1), ((130, 130), 1), ((130, 7), 7)])
+def test_a_failed_job_never_has_the_exit_code_of_a_stopped_one(codes, expected):
+    job = SupervisedJob(elastic=False)
+    for machine, code in zip((A, B), codes, strict=True):  # a pause ends a fixed job's processes with 130
+        job.report(machine, FAILED, exit_code=code)
+    assert job.result == (Ending.FAILED, expected)
+
+
 def test_reattaching_does_not_stop_a_fixed_job_that_has_an_unreachable_machine():
     job = SupervisedJob(elastic=False, on=[A], attached_later=True)
     assert job.report(A, RUNNING) + job.report(B, OFFLINE) + job.wait(1e5) == []

@@ -45,11 +45,15 @@ def outcome_of(job: Job, *, was_stop_requested: bool = False) -> Outcome:
 
 
 def _failure(job: Job) -> Outcome:
-    """Prefer another exit code to 1, with which machines exit that only noticed the failure."""
+    """Prefer another exit code to 1, with which machines exit that only noticed the failure.
+
+    A worker that is paused or stopped ends its processes with 130, but that code means "stopped" here.
+    """
     for machine in sorted(job.known, key=lambda machine: machine.name):
         status = job.known[machine]
-        if status.state is JobState.FAILED and status.exit_code and status.exit_code != EXIT_CHECK_FAILED:
-            return Outcome(Ending.FAILED, exit_status(status.exit_code))
+        code = exit_status(status.exit_code or 0)
+        if status.state is JobState.FAILED and code not in (0, EXIT_CHECK_FAILED, EXIT_INTERRUPTED):
+            return Outcome(Ending.FAILED, code)
     return Outcome(Ending.FAILED, EXIT_CHECK_FAILED)
 
 
