@@ -10,6 +10,7 @@ from support.waiting import wait_until
 from support.workers import Cluster
 
 from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.platform import processes
 from frogzmq.store.checkout import checkout
 from frogzmq.store.disk import Store
@@ -153,10 +154,14 @@ def test_a_paired_machine_that_is_not_allowed_can_do_nothing(cluster):
 def test_revoking_a_key_stops_its_job_and_is_permanent(cluster):
     laptop, a, b = cluster.machines
     a.start_worker("--allow", "laptop", "--allow", "b")
-    for launcher, revoke in (
-        (b, lambda: a.frogzmq("worker", "deny", "b")),
-        (laptop, lambda: b.frogzmq("deny", "--everywhere", "laptop")),
-    ):
+
+    def receive_revocation():
+        # As a's peer stores it. It would accept one from b only over an encrypted connection, and on one
+        # host that depends on which peer starts first. tests/netns/test_known_hosts.py replicates one.
+        with KnownHosts(a.runtime_dir).edit() as hosts:
+            hosts.find(laptop.keys.public).set_revoked(True)
+
+    for launcher, revoke in ((b, lambda: a.frogzmq("worker", "deny", "b")), (laptop, receive_revocation)):
         job = launcher.launch(launcher.spec({"loop.py": LOOP}, [a]), [a])
         pids = wait_for_start(a, a, job)
         revoke()
