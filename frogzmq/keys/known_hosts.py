@@ -232,9 +232,8 @@ class KnownHosts:
     def edit(self) -> Iterator[KnownHostsData]:
         """Lock the file and yield its contents. Changes are saved atomically, unless the block raises."""
         directory = self.path.parent
-        if os.path.isdir(directory):
-            check_private(directory)
         with locked_directory(directory, "list of known machines", self._lock_timeout_s):
+            check_private(directory)
             contents = self.read()
             original_json = contents.model_dump_json()
             yield contents
