@@ -117,9 +117,13 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "none",
     ),
     "FROGZMQ_RESTARTED": (
-        "Workers set this to `1` when they start a job again after a pause or a crash. The Transformers "
-        "integration then resumes from its checkpoint.",
+        "Workers set this to `1` when they start a job again after a pause or a crash. Teams then "
+        "resume from the checkpoints that this job has saved.",
         "off",
+    ),
+    "FROGZMQ_LAUNCH": (
+        "Describes the launch, so that a team can decide between a new run and a resume. Launchers set this.",
+        "none",
     ),
     "FROGZMQ_HOOKS": (
         "The hooks that the processes of an unedited program install. Launchers set this from `--team` and "
@@ -154,12 +158,13 @@ VARIABLES: dict[str, tuple[str, str]] = {
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
 WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
-TRAINER_MARKER_PREFIX = "trainer-"  # of the files in a job's directory that show which checkpoints it opened
+TRAINER_MARKER_PREFIX = "trainer-"  # of the files by which a job of release 0.11 knows its own checkpoints
 JOB_WORK_DIRECTORY = "work"  # the copy of the project, in the directory that WORKER_JOB_VARIABLE names
 QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
 SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"
 JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
+LAUNCH_VARIABLE = "FROGZMQ_LAUNCH"
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
 GPU_INDICES_VARIABLE = "FROGZMQ_GPU_INDICES"

@@ -167,6 +167,8 @@ def run(  # noqa: PLR0913  one parameter per option
             "is queued. To limit how long a job runs, use --time-limit.",
         ),
     ] = 1800,
+    new: options.New = False,
+    resume: options.Resume = False,
     team: hook_options.Team = False,
     as_backend: hook_options.AsBackend = False,
     checkpoint: hook_options.CheckpointDir = None,
@@ -207,6 +209,7 @@ def run(  # noqa: PLR0913  one parameter per option
     flags = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every, "alone": alone}
     flags |= {"whole_batches": whole_batches, "follow": False if no_follow else None}
     hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
+    choice = options.read_choice(new=new, resume=resume, as_backend=as_backend)
     if team and nnodes is not None and ":" not in nnodes:
         count = as_range(nnodes, "--nnodes")[0]
         nnodes = f"{count}:{count}"
@@ -227,6 +230,7 @@ def run(  # noqa: PLR0913  one parameter per option
             sweep=sweep,
             rerun=rerun,
             hooks=hooks,
+            choice=choice,
             retries=retries or 0,
             time_limit_s=options.read_time_limit(time_limit),
             gpu_memory_bytes=options.read_gpu_memory(gpu_memory),
@@ -255,7 +259,7 @@ def run(  # noqa: PLR0913  one parameter per option
     from frogzmq.cli.run_locally import LocalRun, run_locally
 
     local = LocalRun(script, arguments or [], module, job, nnodes, nproc_per_node or 1, node_rank, timeout)
-    raise typer.Exit(run_locally(local, hooks, runtime))
+    raise typer.Exit(run_locally(local._replace(choice=choice), hooks, runtime))
 
 
 def _last_output(outputs: list[str] | None) -> str | None:

@@ -13,6 +13,7 @@ from frogzmq.commands import DEFAULT_MAX_RESTARTS
 from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.wire import limits
+from frogzmq.wire.runs import RunChoice
 
 RuntimeDir = Annotated[
     Path | None,
@@ -95,6 +96,17 @@ SweepFile = Annotated[
         "and --env, {n} stands for the line's number.",
     ),
 ]
+New = Annotated[
+    bool,
+    typer.Option("--new", help="Train a team from step 0, and set aside the checkpoint of an earlier run."),
+]
+Resume = Annotated[
+    bool,
+    typer.Option(
+        "--resume",
+        help="Continue from the team's checkpoint, even if the command has changed or the run has finished.",
+    ),
+]
 Rerun = Annotated[
     str | None,
     typer.Option(
@@ -173,3 +185,17 @@ def read_gpu_memory(text: str | None) -> int | None:
     raise ConfigError(
         f"--gpu-memory {text}: Give a size with its unit, such as 20GB or 512MiB, or 0 for any GPU."
     )
+
+
+def read_choice(*, new: bool, resume: bool, as_backend: bool) -> RunChoice:
+    if new and resume:
+        raise ConfigError("--new cannot be combined with --resume. Choose one of them.")
+    if not (new or resume):
+        return RunChoice.DEFAULT
+    choice = RunChoice.NEW if new else RunChoice.RESUME
+    if as_backend:
+        raise ConfigError(
+            f"--{choice} applies only to a team's checkpoint, which a program with --as-backend does not "
+            "have. If the option is meant for the script, put it after the script's name."
+        )
+    return choice

@@ -12,6 +12,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.local_launcher import launcher, scripts
 from frogzmq.programs.hooks import Hooks
 from frogzmq.wire.limits import TEAM_MEMBERS
+from frogzmq.wire.runs import RunChoice
 
 NAME_CHARS = 64
 DIGEST_CHARS = 6
@@ -28,6 +29,7 @@ class LocalRun(NamedTuple):
     nproc: int
     node_rank: int
     timeout_s: float
+    choice: RunChoice = RunChoice.DEFAULT
 
 
 def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int:
@@ -59,5 +61,6 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
         run.timeout_s,
         max_nodes if is_elastic else None,
         hooks=hooks.encode() if hooks else "",
+        choice=run.choice,
     )
     return launcher.launch(spec, runtime)

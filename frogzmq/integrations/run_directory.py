@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -12,33 +11,29 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from frogzmq.config import (
-    RESTARTED_VARIABLE,
-    TRAINER_MARKER_PREFIX,
-    WORKER_JOB_VARIABLE,
-    environment,
-    path_for_user,
-)
+from frogzmq.client import recipes
+from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
 from frogzmq.errors import ConfigError, DeadlineExceeded
-from frogzmq.files import write_atomic
+from frogzmq.integrations.saved_runs import read_run
 from frogzmq.logs import log_routine
 from frogzmq.platform.files import remove, remove_tree
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.launch.names import team_name
-from frogzmq.team.launch.slurm import SlurmRun, claim_slurm_run
+from frogzmq.team.launch.slurm import next_slurm_name, spans_array
+from frogzmq.team.launch.training import current_launch
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint.decision import Action, Decision, Default, Reason, SavedRun, decide
 from frogzmq.team.state.checkpoint.stops import lift_stop
 from frogzmq.team.team import Team
+from frogzmq.text import list_some
+from frogzmq.wire import limits
 
 logger = logging.getLogger(__name__)
 
 # Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"
-# A file in that directory. It has the digest of the command whose run is unfinished, or _FINISHED.
-_COMMAND_FILE = "command"
-_FINISHED = "finished"
 
 
 @dataclass
@@ -46,7 +41,6 @@ class ProgramRun:
     """One training run of a program under ``frogzmq run --team``."""
 
     checkpoint_path: Path
-    command: str  #: A digest of the program, its arguments and its configuration files.
     was_stopped: bool = False
 
 
@@ -54,6 +48,7 @@ class TrainerCheckpoint(Checkpoint):
     """A team checkpoint that is also saved after each step in which the trainer saved its own."""
 
     is_requested = False
+    _is_decided = True
 
     def is_due(self, step: int) -> bool:
         is_requested, self.is_requested = self.is_requested, False
@@ -61,32 +56,42 @@ class TrainerCheckpoint(Checkpoint):
 
 
 class RunDirectory:
-    """One member's use of an output directory. Members on one machine usually have the same one."""
+    """One member's use of an output directory. Members on one machine usually have the same one.
 
-    def __init__(self, path: str, program_run: ProgramRun | None = None) -> None:
+    Args:
+        job: The argument of the team.
+
+    Attributes:
+        launch: This process's launch, and the number of the training that is about to begin.
+    """
+
+    def __init__(self, path: str, program_run: ProgramRun | None = None, job: object = None) -> None:
+        self._team_name = team_name(job)
+        self.launch = current_launch(self._team_name)
         self._path = Path(path).absolute()
         self._program_run = program_run
         self._checkpoint_path = (
             program_run.checkpoint_path if program_run else self._path / CHECKPOINT_DIRECTORY
         )
+        self._previous_path = self._checkpoint_path.with_name(f"{self._checkpoint_path.name}.previous")
         self._root = self._checkpoint_path.parent  # a program may make a new output directory at each start
         self._write_lock = FileLock(self._root / "_write.lock")
         # Members hold such a lock while they train. Under --team, its name also identifies the team.
         self._lock_prefix = f"_run-{name_of(team_name().text)[:8]}-" if program_run else "_run-"
         self._run_lock = FileLock(self._root / f"{self._lock_prefix}{secrets.token_hex(4)}.lock")
-        self._slurm_run: SlurmRun | None = None
+        self._slurm_name = ""
 
-    def claim(self, job: object) -> None:
-        """Begin a run of the team that has this ``job`` argument.
+    def claim(self) -> None:
+        """Begin a training in this directory.
 
         Raises:
             ConfigError: In a line of a sweep, unless the directory is or becomes that line's own.
         """
-        self._slurm_run = claim_slurm_run(job, self._root)
+        self._slurm_name = next_slurm_name(self._team_name, self._root)
         claim_for_sweep_line(self._root, self._has_checkpoints)
 
     def _has_checkpoints(self) -> bool:
-        return CheckpointFiles(self._checkpoint_path).has_checkpoints()
+        return self.has_team_checkpoint()
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -116,45 +121,34 @@ class RunDirectory:
                 f"Another process has been writing to {self._root} for {DISK_TIMEOUT_S:g} s. Check that disk."
             ) from None
 
-    def was_paused(self) -> bool:
-        """Whether a worker has restarted this job, and the checkpoint here is not one that was shipped."""
-        if environment().get(RESTARTED_VARIABLE) != "1":
-            return False
-        return any(marker.exists() for marker in self._worker_markers()) and self._checkpoint_path.is_dir()
-
     @property
     def is_shared_by_slurm_array(self) -> bool:
-        return self._slurm_run is not None and self._slurm_run.spans_array
+        return spans_array(self._team_name)
 
-    def continues_slurm_run(self) -> bool:
-        """Whether a task of this Slurm job or array has saved the checkpoint, for this same experiment."""
-        if self._slurm_run is None or not (self._checkpoint_path / self._slurm_run.id).exists():
-            return False
+    def has_team_checkpoint(self) -> bool:
         return CheckpointFiles(self._checkpoint_path).has_checkpoints()
 
-    def continues_command(self) -> bool:
-        """Return whether this same command of ``--team`` has left an unfinished run, and log it if so."""
-        path = self._checkpoint_path
-        if self._program_run is None or self._recorded_command() != self._program_run.command:
-            return False
-        if not CheckpointFiles(path).has_checkpoints():
-            return False
-        log_routine(
-            logger,
-            "Continuing the unfinished run of this command. For a new run, stop this one and delete %s.",
-            path_for_user(path),
-        )
-        return True
+    def _read(self, path: Path) -> SavedRun | None:
+        return read_run(path, self.launch, self._slurm_name)
+
+    def decide(self, *, resume: bool = False) -> Decision:
+        """Choose between a new run and the saved one. With ``resume``, the script asks for the latter."""
+        default = Default.SAME_COMMAND if self._program_run else Default.NEW
+        current, previous = self._read(self._checkpoint_path), self._read(self._previous_path)
+        decision = decide(self.launch, default, current, previous)
+        if resume and decision.action is Action.BEGIN:
+            return decide(self.launch, Default.RESUME, current, previous)
+        return decision
 
     def continue_stopped_run(self, checkpoint: Checkpoint | str | None, is_first_call: bool) -> None:
         """Lift an early stop, unless this process only repeats the start of the run that has stopped.
 
-        ``checkpoint`` is the script's option. Such a directory does not record which jobs have used it.
+        ``checkpoint`` is the script's option.
         """
         is_restarted = environment().get(RESTARTED_VARIABLE) == "1"
         is_repeat = is_restarted or self.is_shared_by_slurm_array
         if checkpoint is None:
-            is_repeat = is_repeat and (self.was_paused() or self.continues_slurm_run())
+            is_repeat = is_repeat and self.decide().reason is Reason.SAME_LAUNCH
         if not isinstance(checkpoint, Checkpoint):
             checkpoint = Checkpoint(checkpoint or self._checkpoint_path)
         with self.locked():
@@ -162,54 +156,47 @@ class RunDirectory:
                 lift_stop(checkpoint.folder)
 
     def end_run(self, team: Team | None) -> None:
-        """Record that training has ended. Unless it was stopped, the same command starts a new run."""
-        if self._program_run is None:
-            return
-        self._program_run.was_stopped = team is not None and team.is_paused
-        if not self._program_run.was_stopped:
-            self._record_command(_FINISHED)
+        """Note whether ``frogzmq stop`` has ended the training, so that the next one must not begin."""
+        if self._program_run is not None:
+            self._program_run.was_stopped = team is not None and team.is_paused
 
-    def _recorded_command(self) -> str:
-        path = self._checkpoint_path / _COMMAND_FILE
-        return path.read_text() if path.is_file() else ""
-
-    def _record_command(self, text: str) -> None:
-        self._checkpoint_path.mkdir(exist_ok=True)
-        write_atomic(self._checkpoint_path / _COMMAND_FILE, text, "the state of the run")
-
-    def _worker_markers(self) -> list[Path]:
-        """Return the files that show that this job of a worker has opened the checkpoint before.
-
-        One is named after the relative path, because the next attempt of a job has another directory.
-        """
-        directory = environment().get(WORKER_JOB_VARIABLE)
-        if not directory:
-            return []
-        paths = {str(self._root), str(self._root).removeprefix(os.path.realpath(directory))}
-        return [Path(directory, TRAINER_MARKER_PREFIX + name_of(path)[:16]) for path in paths]
-
-    def open_checkpoint(self, resume: bool) -> TrainerCheckpoint:
-        """Return the team's checkpoint. Unless ``resume`` is set, that of an earlier run is moved aside."""
+    def open_checkpoint(self, *, resume: bool) -> TrainerCheckpoint:
+        """Carry out the decision, unless another member has done that, and return the team's checkpoint."""
         path = self._checkpoint_path
         with self.locked():
             CheckpointFiles(path).claim()
             is_first_member = not self._has_other_members()
             self._run_lock.acquire(blocking=False)
-            has_state = CheckpointFiles(path).has_checkpoints()
-            if is_first_member and has_state and not resume and not self.continues_slurm_run():
-                self._move_checkpoint_aside()
-            if resume and not has_state and environment().get(RESTARTED_VARIABLE) != "1":
-                logger.warning(
-                    "There is no checkpoint in %s. Using another member's state, if any.", path_for_user(path)
-                )
-            for marker in self._worker_markers():
-                marker.touch()
-            if self._program_run is not None:
-                self._record_command(self._program_run.command)
-            if self._slurm_run is not None:
-                path.mkdir(exist_ok=True)
-                (path / self._slurm_run.id).touch()
+            decision = self.decide(resume=resume)
+            if decision.action is Action.BEGIN:
+                if is_first_member and (earlier := self._read(path)) is not None:
+                    self._begin_new_run(earlier, decision.reason)
+            elif is_first_member:
+                self._continue_run(decision)
+            path.mkdir(exist_ok=True)
         return TrainerCheckpoint(path)
+
+    def _continue_run(self, decision: Decision) -> None:
+        path, shown = self._checkpoint_path, path_for_user(self._checkpoint_path)
+        if decision.action is Action.RESTORE:
+            swapped = path.with_name(f"{path.name}.swapped")
+            remove_tree(swapped)
+            is_swapped = self.has_team_checkpoint()
+            if is_swapped:
+                path.rename(swapped)
+            remove_tree(path)
+            self._previous_path.rename(path)
+            if is_swapped:
+                swapped.rename(self._previous_path)
+            other = " The run that had replaced it now has that name." if is_swapped else ""
+            logger.warning("Restoring the run in %s.%s", path_for_user(self._previous_path), other)
+        if decision.reason is Reason.SAME_COMMAND:
+            remedy = "For a new run, pass --new to `frogzmq run`."
+            log_routine(logger, "Continuing the unfinished run of this command in %s. %s", shown, remedy)
+        elif decision.reason is Reason.SAME_LAUNCH:
+            log_routine(logger, "Continuing the run that this job has begun in %s.", shown)
+        elif not self.has_team_checkpoint() and environment().get(RESTARTED_VARIABLE) != "1":
+            logger.warning("There is no checkpoint in %s. Using another member's state, if any.", shown)
 
     def _has_other_members(self) -> bool:
         """Return whether another member holds its lock, and delete the locks of those that were killed.
@@ -235,36 +222,41 @@ class RunDirectory:
         with suppress(OSError):
             remove(Path(self._run_lock.lock_file))
 
-    def _move_checkpoint_aside(self) -> None:
-        path = self._checkpoint_path
-        previous = path.with_name(f"{path.name}.previous")
+    def _begin_new_run(self, earlier: SavedRun, reason: Reason) -> None:
+        path, previous = self._checkpoint_path, self._previous_path
         deleted = f" An older {previous.name} was deleted." if previous.exists() else ""
-        was_finished = self._recorded_command() == _FINISHED
         remove_tree(previous)
         path.rename(previous)
-        if self._program_run is not None:
-            logger.warning(
-                "Starting a new run, because the one in %s %s. Its checkpoint is now named %s.%s",
-                path_for_user(path),
-                "has finished" if was_finished else "had other arguments or configuration files",
-                previous.name,
-                deleted,
-            )
-            return
-        first_step = "stop this run"
-        if not path_for_user(path).is_absolute():
+        shown = path_for_user(path)
+        if reason is Reason.OTHER_COMMAND:
+            changed = recipes.differences(earlier.record.recipe, self.launch.recipe)
+            listed = f" (changed: {list_some(changed, limits.RECIPE_CHANGES)})" if changed else ""
+            why = f"the unfinished one in {shown} had other arguments or configuration files{listed}"
+        else:
+            why = {
+                Reason.OPTION: "of --new",
+                Reason.FINISHED: f"the one in {shown} has finished",
+                Reason.DEFAULT: f"the script does not resume from the checkpoint in {shown}",
+            }[reason]
+        text = (
+            f"Starting a new run, because {why}. The earlier checkpoint, of step {earlier.step}, is now "
+            f"named {previous.name}.{deleted}"
+        )
+        if earlier.record.is_finished:
+            logger.warning("%s", text)
+        else:
+            logger.warning("Warning: %s To continue that run instead, %s.", text, self._resume_advice())
+
+    def _resume_advice(self) -> str:
+        path, previous = path_for_user(self._checkpoint_path), self._previous_path
+        first_step = "stop this one"
+        if not path.is_absolute():
             first_step = "stop the job and fetch its results. Then, on the launching machine"
         elif WORKER_JOB_VARIABLE in environment():
             first_step = "stop the job. Then, on this worker"
-        logger.warning(
-            "Warning: Starting a new run, and not resuming from the checkpoint in %s, which is now named "
-            "%s.%s To resume instead, %s, delete %s, rename %s to %s, and call "
-            "train(resume_from_checkpoint=True).",
-            path_for_user(path),
-            previous.name,
-            deleted,
-            first_step,
-            path_for_user(path),
-            previous.name,
-            path.name,
+        if self.launch.journal:
+            return f"{first_step}, delete {path}, and pass --resume to `frogzmq run`"
+        return (
+            f"{first_step}, delete {path}, rename {previous.name} to {path.name}, and call "
+            "train(resume_from_checkpoint=True)"
         )

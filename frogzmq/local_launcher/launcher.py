@@ -11,20 +11,24 @@ import itertools
 import json
 import math
 import os
+import secrets
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import FrameType
 
+from frogzmq.client import recipes
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import qualify_job_name, validate_job_name
+from frogzmq.client.launches import LaunchInfo
 from frogzmq.client.script import command_digest, configuration_digests, describe_difference, digest_words
 from frogzmq.commands import EXIT_INTERRUPTED
-from frogzmq.config import environment, store_variable
+from frogzmq.config import WORKER_JOB_VARIABLE, environment, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import DeadlineExceeded, FrogError
@@ -41,6 +45,7 @@ from frogzmq.local_launcher.processes import (
 from frogzmq.local_launcher.queries import JobGroups, member_pids, peer_snapshot
 from frogzmq.local_launcher.scripts import resolve_command
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
+from frogzmq.local_launcher.trainings import Trainings
 from frogzmq.platform import signals, terminal
 from frogzmq.platform.network import free_port
 from frogzmq.platform.processes import usable_cpu_count
@@ -49,6 +54,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
 from frogzmq.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
 from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
+from frogzmq.wire.runs import RunChoice
 
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
@@ -73,7 +79,8 @@ class LaunchSpec:
     rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
     ``for_worker``, the output is a worker's log, and the launching machine announces the start and the end.
-    ``hooks`` is empty, or the encoded ``Hooks`` of an unedited program.
+    ``hooks`` is empty, or the encoded ``Hooks`` of an unedited program. A worker passes ``launch_id``, which
+    is the same on all machines, and the ``recipe`` of the files that were shipped.
     """
 
     command: Sequence[str]
@@ -86,23 +93,57 @@ class LaunchSpec:
     max_restarts: int = 0
     for_worker: bool = False
     hooks: str = ""
+    choice: str = RunChoice.DEFAULT
+    launch_id: str = ""
+    recipe: Mapping[str, str] = field(default_factory=dict)
 
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     """Run this machine's part of the job, and return the exit code."""
-    spec = replace(spec, command=resolve_command(spec.command), hooks=_complete_hooks(spec))
+    command = resolve_command(spec.command)
+    spec = replace(spec, hooks=_complete_hooks(spec))
+    with ExitStack() as stack:
+        if spec.for_worker:
+            journals = environment()[WORKER_JOB_VARIABLE]
+        else:
+            journals = stack.enter_context(TemporaryDirectory(prefix="frogzmq-", ignore_cleanup_errors=True))
+        trainings = Trainings(describe_launch(spec), Path(journals))
+        exit_code = _run(replace(spec, command=command), trainings, runtime)
+        trainings.conclude(exit_code, for_worker=spec.for_worker)
+    return exit_code
+
+
+def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> int:
     if spec.max_nodes is None:
-        return Launcher(spec, runtime).run()
+        return Launcher(spec, trainings, runtime).run()
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
     return MemberLauncher(
         spec.command,
         env,
         runtime,
+        trainings,
         job=spec.job,
         nproc=spec.nproc,
         max_restarts=spec.max_restarts,
         for_worker=spec.for_worker,
     ).run()
+
+
+def describe_launch(spec: LaunchSpec) -> LaunchInfo:
+    """Return what the processes need to know to choose between a new run and a resume."""
+    words = spec.command[2:] if spec.command[1] == "-m" else spec.command[1:]
+    recipe = spec.recipe
+    if not spec.for_worker:  # other files in this directory may be results
+        scripts = [path.name for path in sorted(Path().glob("*.py"))]
+        recipe = recipes.bounded(recipes.describe_named_files([*words, *scripts]))
+    hooks = Hooks.decode(spec.hooks) if spec.hooks else None
+    return LaunchInfo(
+        id=spec.launch_id or secrets.token_hex(16),
+        choice=RunChoice(spec.choice),
+        recipe={**recipes.describe_command(words[0], words[1:]), **recipe},
+        command=hooks.command if hooks and hooks.mode == "team" else "",
+        directory=os.getcwd(),
+    )
 
 
 def _complete_hooks(spec: LaunchSpec) -> str:
@@ -140,8 +181,9 @@ class Launcher:
     fails on any machine, and finally prints the outcome of every rank in the job.
     """
 
-    def __init__(self, spec: LaunchSpec, runtime: Path | None = None) -> None:
+    def __init__(self, spec: LaunchSpec, trainings: Trainings, runtime: Path | None = None) -> None:
         self.spec = spec
+        self._trainings = trainings
         self.runtime = runtime
         self.client = Client(runtime)
         self.client.jobs.on_note = print_status
@@ -259,7 +301,7 @@ class Launcher:
         for local_rank in range(nproc):
             rank = self._first_rank + local_rank
             per_rank = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
-            ranks.start(rank, self.spec.command, env | per_rank)
+            ranks.start(rank, self.spec.command, env | per_rank | self._trainings.start(local_rank))
         self._waiting = False
         # Start the client's background reader, so that notifications arrive while this thread is in _watch.
         self.client.connection.add_demand()

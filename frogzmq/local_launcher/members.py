@@ -24,6 +24,7 @@ from frogzmq.local_launcher.processes import (
     handle_signals,
 )
 from frogzmq.local_launcher.queries import member_pids, peer_snapshot, read_teams
+from frogzmq.local_launcher.trainings import Trainings
 from frogzmq.platform import signals
 
 LEFTOVER_TIMEOUT_S = 30.0  # a killed process can be stuck in a driver
@@ -38,6 +39,7 @@ class MemberLauncher:
         command: Sequence[str],
         env: Mapping[str, str],
         runtime: Path | None,
+        trainings: Trainings,
         *,
         job: str,
         nproc: int,
@@ -47,6 +49,7 @@ class MemberLauncher:
         self._command = command
         self._env = env
         self._runtime = runtime
+        self._trainings = trainings
         self._job = job
         self._nproc = nproc
         self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if max_restarts else 0.0
@@ -85,7 +88,15 @@ class MemberLauncher:
         for exited in sorted(ranks.all, key=lambda rank_process: rank_process.exited_at):
             if not self._for_worker or (exited.process.returncode and not has_announced_crashes):
                 print_status(f"{self._name(exited)}: {exited.describe()}.")
-        return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._policy.exit_code)
+        return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._exit_code())
+
+    def _exit_code(self) -> int:
+        """Return the first failure, except that the process which has led a worker's team decides its job."""
+        if self._for_worker:
+            for rank, latest in {process.rank: process for process in self._ranks.all}.items():
+                if self._trainings.has_led(rank):
+                    return latest.process.wait()
+        return self._policy.exit_code
 
     def _find_members(self) -> bool:
         """Note which processes are members. The job counts as a team even before any of them has joined."""
@@ -98,7 +109,8 @@ class MemberLauncher:
         return f"Process {rank_process.process.pid}{rank} of team {self._job!r}"
 
     def _start(self, rank: int, env: Mapping[str, str]) -> None:
-        self._ranks.start(rank, self._command, {**self._env, **env, "LOCAL_RANK": str(rank)})
+        env = {**self._env, **env, **self._trainings.start(rank), "LOCAL_RANK": str(rank)}
+        self._ranks.start(rank, self._command, env)
         self._watched[rank] = started = self._ranks.all[-1]
         self._pids[rank] = {started.process.pid}
 

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import os
+import re
 from contextlib import closing
 from typing import Any
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning import TeamStrategy
 from frogzmq.integrations.lightning.cli import ConfigFiles
-from frogzmq.integrations.run_directory import RunDirectory
+from frogzmq.integrations.run_directory import RunDirectory, TrainerCheckpoint
 from frogzmq.programs.hooks import Hooks
 from frogzmq.programs.training_runs import next_options, warn_about_own_team
+from frogzmq.wire.runs import RunChoice
 
 _DATA_PARALLEL_STRATEGIES = ("auto", "ddp", "single")  # the beginnings of their names and class names
+
+
+def _is_last_file(path: object) -> bool:
+    return re.fullmatch(r"last(-v\d+)?\.ckpt", os.path.basename(str(path))) is not None
 
 
 class ProgramStrategy(TeamStrategy):
@@ -22,6 +28,20 @@ class ProgramStrategy(TeamStrategy):
     def __init__(self, hooks: Hooks) -> None:
         super().__init__()
         self._hooks = hooks
+        self._last_file: str | None = None  # that the program has passed to fit()
+        self._checkpoint: TrainerCheckpoint | None = None
+
+    def _resumes_in_place_of(self, path: Any) -> bool:
+        """Take a ``last.ckpt`` as a request to resume, like a Hugging Face Trainer's latest checkpoint."""
+        if self.lightning_module.trainer.state.fn != "fit" or not _is_last_file(path):
+            return super()._resumes_in_place_of(path)
+        self._last_file = str(path)
+        return True
+
+    def save_checkpoint(self, checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+        if self._checkpoint is not None and _is_last_file(filepath):
+            self._checkpoint.is_requested = True
+        super().save_checkpoint(checkpoint, filepath, *args, **kwargs)
 
     def _fit(self, trainer: Any, configs: ConfigFiles) -> None:
         # All experiments in a project usually have the same root directory.
@@ -30,8 +50,16 @@ class ProgramStrategy(TeamStrategy):
         if options.whole_batches is None and not options.uses_diloco:
             options.whole_batches = True  # nothing is known about the loss
         with closing(RunDirectory(default, options.program_run)) as directory:
-            directory.claim(job=None)
-            options.values["checkpoint"] = directory.open_checkpoint(directory.continues_command())
+            directory.claim()
+            self._checkpoint = directory.open_checkpoint(resume=self._last_file is not None)
+            is_new = directory.launch.choice is RunChoice.NEW
+            if self._last_file and not is_new and not directory.has_team_checkpoint():
+                raise ConfigError(
+                    f"--team cannot resume from {self._last_file}, because that file lacks the team's "
+                    "position in the data, and the team has no checkpoint here. To ignore the file, pass "
+                    "--new to `frogzmq run`."
+                )
+            options.values["checkpoint"] = self._checkpoint
             super()._fit(trainer, configs)
             directory.end_run(self.team)
 

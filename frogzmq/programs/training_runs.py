@@ -14,8 +14,11 @@ from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import CHECKPOINT_DIRECTORY, ProgramRun
+from frogzmq.integrations.saved_runs import locate_run
 from frogzmq.logs import log_routine
 from frogzmq.programs.hooks import Hooks
+from frogzmq.team.launch.names import team_name
+from frogzmq.team.launch.training import current_launch
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +31,8 @@ def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> Team
     if _runs and _runs[-1].was_stopped:
         log_routine(logger, "The team was stopped, so the program's next training run does not begin.")
         sys.exit(0)
-    number = len(_runs) + 1
+    launch = current_launch(team_name())
+    number = launch.number
     values: dict[str, Any] = {
         "whole_batches": hooks.whole_batches,
         "alone": hooks.alone,
@@ -40,7 +44,8 @@ def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> Team
     elif hooks.exchange in _QUANTIZED_BITS:
         values["exchange"] = QuantizedState(bits=_QUANTIZED_BITS[hooks.exchange])
     name = CHECKPOINT_DIRECTORY if number == 1 else f"{CHECKPOINT_DIRECTORY}-{number}"
-    _runs.append(ProgramRun(Path(hooks.checkpoint or program_directory, name).absolute(), hooks.command))
+    path = Path(hooks.checkpoint or program_directory, name).absolute()
+    _runs.append(ProgramRun(path if hooks.checkpoint else locate_run(path, launch)))
     return TeamOptions(option("prepare_trainer()"), values, _runs[-1])
 
 

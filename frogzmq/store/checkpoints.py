@@ -2,7 +2,7 @@
 
 ``chunks/DIGEST``       tensor data, shared by all checkpoints that contain it
 ``step-N.json``         the manifest of the checkpoint for step N
-``step-N.superseded``   a manifest from before a rollback, kept with its chunks until training reaches step N
+``step-N.superseded``   a manifest from before a rollback or ``--new``, kept until training reaches step N
 ``step-N.damaged``      a manifest that could not be loaded
 ``HOST-RANDOM.pending`` a copy of the manifest that a process is saving
 ``lock``                serializes the processes that share the directory
@@ -294,6 +294,34 @@ class CheckpointFiles:
                         path,
                         renamed.name,
                     )
+
+    def supersede_all(self, is_kept: Callable[[StateManifest], bool]) -> list[Path]:
+        """Set aside the checkpoints of an earlier run, as after a rollback, and return their new paths."""
+        renamed = []
+        with self._editing():
+            for path, text in reversed(self._read_manifests().items()):  # a crash leaves the newest in place
+                if not any(map(is_kept, _parse([text]))):
+                    renamed.append(path.with_suffix(".superseded"))
+                    files.replace(path, renamed[-1])
+        return renamed
+
+    def mark_finished(self) -> None:
+        """Record in the newest checkpoint that the program which saved it has ended well."""
+        with self._editing():
+            for path, manifest, _ in self.saved()[:1]:
+                if (record := manifest.position.record) is not None:
+                    record = record.model_copy(update={"is_finished": True})
+                    position = manifest.position.model_copy(update={"record": record})
+                    text = manifest.model_copy(update={"position": position}).model_dump_json()
+                    write_atomic(path, text, "checkpoint")
+
+    @contextmanager
+    def _editing(self) -> Iterator[None]:
+        try:
+            with self._locked():
+                yield
+        except OSError as error:
+            raise self._cannot("store", error) from None
 
     def _prune_manifests(self, saved: Path) -> None:
         for path in self.manifest_paths()[KEPT_CHECKPOINTS:]:

@@ -27,6 +27,7 @@ from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
 from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
+from frogzmq.team.launch.training import current_launch
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.metrics import MetricLog, heartbeat_means, monitor
 from frogzmq.team.protocol import events
@@ -40,6 +41,7 @@ from frogzmq.team.totals import reduce_totals
 from frogzmq.tensors.accelerator import describe_devices
 from frogzmq.text import list_some
 from frogzmq.wire.messages.heartbeats import StopRequest
+from frogzmq.wire.runs import RunChoice
 from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
 
 NOT_JOINED = "This process has not joined the team yet. Use this inside or after the `team.batches()` loop."
@@ -186,9 +188,18 @@ class TrainingLoop(ABC):
     def _run_plan(self, data: str) -> RunPlan:
         plan = self.plan
         seed = derive_seed(torch.initial_seed())
-        setup = make_setup(plan.settings, self.source.probe(), seed, secrets.token_hex(RUN_ID_BYTES))
+        assert plan.options.launch is not None
+        launch = current_launch(plan.options.launch.name)
+        setup = make_setup(
+            plan.settings,
+            self.source.probe(),
+            seed,
+            secrets.token_hex(RUN_ID_BYTES),
+            training_id=launch.training_id,
+            is_new=launch.choice is RunChoice.NEW,
+        )
         limits = plan.epochs, plan.steps or UNBOUNDED_END
-        return RunPlan(setup, data, limits, plan.interrupted, plan.initial, plan.batcher.describe())
+        return RunPlan(setup, data, limits, plan.interrupted, plan.initial, plan.batcher.describe(), launch)
 
     def run(self) -> Generator[Any, None, None]:
         """Join the team, yield this member's batches, and leave."""

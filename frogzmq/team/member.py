@@ -12,12 +12,14 @@ from functools import partial
 from typing import Any, cast
 
 from frogzmq.client.group import GroupHandle
+from frogzmq.client.launches import LaunchInfo
 from frogzmq.client.progress import progress
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.launch.machines import Launch
+from frogzmq.team.launch.training import Training
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request, View
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
@@ -27,7 +29,7 @@ from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.resume import ReplicatedState, find_start, seal
+from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, apply_new_option, find_start, seal
 from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
@@ -61,6 +63,7 @@ class RunPlan:
         limits: The maximum numbers of epochs and steps.
         interrupted: The position of an earlier loop whose state is still in memory.
         initial: The position of the script's own state.
+        launch: The launch that it is a part of. It is empty for a member that is not in a ``Team``.
     """
 
     setup: Setup
@@ -69,6 +72,7 @@ class RunPlan:
     interrupted: Position | None = None
     initial: Position = field(default_factory=Position)
     batching: Batching = field(default_factory=Batching)
+    launch: LaunchInfo = field(default_factory=LaunchInfo)
 
 
 class TeamMember:
@@ -107,8 +111,8 @@ class TeamMember:
             if checkpoint is not None:
                 checkpoint.serve_as(session.job.removeprefix("team "))
             progress.start_run(session.job)
-            initial = plan.initial.model_copy(update={"data": plan.data})
-            self._start = start = find_start(state, plan.setup, initial, checkpoint, plan.interrupted)
+            self._training = Training(plan.launch, plan.setup, checkpoint.folder if checkpoint else None)
+            self._start = start = self._find_start()
             rules = Rules(
                 session.job,
                 is_complete,
@@ -130,6 +134,7 @@ class TeamMember:
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
+        self._has_begun = False
         self._retried_internal_error = False
         self.exchange_s = 0.0
         self.finishers: list[MemberInfo] = []
@@ -145,6 +150,16 @@ class TeamMember:
             checkpoint.on_error = session.report_checkpoint_error
             if checkpoint.error:
                 session.report_checkpoint_error(checkpoint.error)
+
+    def _find_start(self) -> Start:
+        plan, checkpoint = self._plan, self._checkpoint
+        messages = []
+        if checkpoint is not None and not checkpoint._is_decided:
+            messages = apply_new_option(plan.launch, checkpoint.folder)
+        initial = plan.initial.model_copy(update={"data": plan.data})
+        start = find_start(self._state, plan.setup, initial, checkpoint, plan.interrupted)
+        position = self._training.begin(start.position)
+        return replace(start, position=position, messages=[*messages, *start.messages])
 
     def _make_machine(
         self, options: MemberOptions, rules: Rules, me: MemberInfo, now: float
@@ -251,11 +266,23 @@ class TeamMember:
     def next_step(self) -> events.RunStep | events.ReplayStep | None:
         """Wait until there is a step to run or to replay. Return None when the run is over."""
         reply = self._request(events.NextStepRequested(), None)
+        is_paused = self.stop_request == StopRequest.PAUSE
+        if not self._has_begun:
+            self._has_begun = True
+            self._warn_about_changes(will_train=is_paused or not isinstance(reply, events.Finish))
         if isinstance(reply, events.Finish):
             self.finishers = reply.members
+            leader = reply.members[0]
+            is_leader = leader.beat.id == self.id
+            self._training.end(self.position, leader.who.peer, is_leader=is_leader, is_paused=is_paused)
             return None
         assert isinstance(reply, events.RunStep | events.ReplayStep)
         return reply
+
+    def _warn_about_changes(self, *, will_train: bool = False) -> None:
+        has_trained = will_train or self._training.has_trained(self.position)
+        if text := self._training.warning(self.position, has_trained=has_trained):
+            self.log(f"Warning: {text}")
 
     def result(self, request: Request, exchange: ExchangeFunction) -> Content | None:
         """Return the result of the current step or evaluation, which the caller must apply.
@@ -400,13 +427,14 @@ class TeamMember:
     def _save(self, snapshot: Content) -> None:
         assert self._checkpoint is not None
         self._is_save_due = False
-        changes: dict[str, Any] = {"bad_samples": self.bad_samples} if self.bad_samples else {}
+        changes: dict[str, Any] = {"record": self._training.record_at(snapshot.position)}
+        if self.bad_samples:
+            changes["bad_samples"] = self.bad_samples
         if self._machine.roster.status.done and self.stop_request == StopRequest.FINISH:
             changes["stopped_with"] = (
                 self._start.position.stopped_with if self._stays_finished else self._plan.limits
             )
-        if changes:
-            snapshot = Content(snapshot.position.model_copy(update=changes), snapshot.value)
+        snapshot = Content(snapshot.position.model_copy(update=changes), snapshot.value)
         self._saved = snapshot.position
         self._checkpoint.save_behind(snapshot)
 
@@ -427,6 +455,7 @@ class TeamMember:
     def withdraw(self, clean: bool, reason: str) -> None:
         """Leave the team at once, from any thread. Pending requests fail, and ``close`` must still follow."""
         self._driver.close(clean, reason)
+        self._training.close(self.position)
         progress.flush()  # for a worker, because a signal may end this process next
 
     def close(self, clean: bool, reason: str) -> None:
@@ -440,6 +469,8 @@ class TeamMember:
                 self.withdraw(clean, reason)
                 self._donor.close()
             self.wait_for_checkpoint()
+        if self.finishers and not self._plan.launch.journal and self._training.has_trained(self.position):
+            self._warn_about_changes()  # a launcher does that after the script has ended
 
     def _save_final_state(self) -> tuple[bool, str]:
         """Return whether this member ends successfully, and the reason to give for leaving."""

@@ -19,6 +19,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.base import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
 from frogzmq.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
+from frogzmq.wire.runs import Recipe, RunChoice, TrainingReport
 
 JobId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: Random. Users see its first six digits.
 LaunchName = Annotated[str, Field(pattern=r"^[ -~]{1,48}$")]
@@ -124,6 +125,8 @@ class JobSpec(WireModel):
     attempt: Attempt | None = None  #: Set by a worker, which also replaces ``id`` with that of the attempt.
     time_limit_s: Annotated[float, Field(gt=0)] | None = None
     gpu_memory_bytes: U63 | None = None  #: The free memory that each of its accelerators needs.
+    choice: RunChoice = Field(default=RunChoice.DEFAULT, strict=False)
+    recipe: Recipe = Field(default={})  #: The digests of its files. Its workers add that of its arguments.
 
     @property
     def full_name(self) -> str:
@@ -203,7 +206,7 @@ class JobState(StrEnum):
     RUNNING = "running"
     PAUSED = "paused"  #: Waiting until the worker is resumed, or for its hours.
     STOPPING = "stopping"
-    FINISHED = "finished"  #: All processes exited with code 0.
+    FINISHED = "finished"  #: All processes exited with code 0, or the one that led its team did.
     FAILED = "failed"
     STOPPED = "stopped"  #: By an instruction or a revocation, or because the job ended elsewhere.
 
@@ -277,6 +280,7 @@ class JobStatus(WireModel):
     attempt: Attempt | None = None  #: From a keeper, the attempt that decides the job's state.
     is_superseded: bool = False  #: Whether the launcher has the results of another attempt.
     advice: Text = ""  #: Why free workers cannot take a waiting job, and how to change that.
+    training: TrainingReport | None = None  #: None unless one of its processes there has joined a team.
 
     @property
     def job_id(self) -> str:
@@ -536,6 +540,7 @@ class KnownJob(WireModel):
     state: JobState = Field(strict=False)
     launch: SealedInstruction | None = None  #: None if the receiver has it, or if the job cannot be joined.
     stop: SealedInstruction | None = None
+    training: TrainingReport | None = None  #: As in the ``JobStatus``, once the job has finished there.
 
 
 class QueueOffer(WireModel):

@@ -28,6 +28,7 @@ from frogzmq.wire.messages.base import (
     WireModel,
 )
 from frogzmq.wire.messages.heartbeats import BadSamples, SampleSpans, StopRequest
+from frogzmq.wire.runs import CheckpointRecord
 
 STATE_CHUNK_BYTES = 512 << 10
 """Chunk size for state transfer. A chunk takes about 0.2 s on a slow link, so all donors finish at nearly the
@@ -53,6 +54,8 @@ class Setup(WireModel):
     """Fingerprints of a few samples, by name. They must be equal within a tolerance."""
     seed: U63 = 0  #: The seed of the script's random number generator. It is not compared.
     run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
+    training_id: Name = ""  #: The script's launch, and the number of this training in it. Empty if unknown.
+    is_new: bool = False  #: Whether that launch has ``--new``.
 
 
 class Position(WireModel):
@@ -78,6 +81,7 @@ class Position(WireModel):
     stopped_with: tuple[U63, U63] | None = None
     """Only in a checkpoint: the ``(epochs, steps)`` limits of a run that ``Team.stop()`` ended."""
     bad_samples: BadSamples = Field(default=[])  #: Only in a checkpoint.
+    record: CheckpointRecord | None = None  #: In a checkpoint, and in a state that was loaded from one.
 
     @property
     def run_id(self) -> str:

@@ -211,10 +211,16 @@ def test_weights_are_called_identical_only_if_several_machines_have_saved_the_sa
 
 
 def test_a_shipped_file_never_hides_another_machines_result(laptop):
-    write(laptop.out, {"model": "old", "notes": "kept"})
-    busy = {"model": "old", "notes": "kept", "log1": "", "log2": ""}
-    laptop.deliver(laptop.launch(), {A: busy, B: {"model": "new", "notes": "kept"}})
-    assert read(laptop.out) == busy | {"model": "new"}
+    shipped = {"model": dated("old", 1000), "notes": dated("kept", 1000)}
+    write(laptop.out, shipped)
+    laptop.deliver(laptop.launch(), {A: shipped | {"log1": "", "log2": ""}}, {B: shipped | {"model": "new"}})
+    assert read(laptop.out) == {"model": "new", "notes": "kept", "log1": "", "log2": ""}
+
+
+def test_a_model_that_is_saved_again_with_the_same_bytes_is_a_result(laptop):
+    write(laptop.out, {"model": dated("best", 1000)})
+    laptop.deliver(laptop.launch(), {A: {"model": dated("best", 2000)}}, {B: {"model": "worse"}})
+    assert read(laptop.out) == {"model": "best", f"{OTHER_VERSIONS}/b/model": "worse"}
 
 
 def test_local_changes_survive(laptop):

@@ -1,54 +1,63 @@
-"""The warning about an output directory that has finished results of other code."""
+"""The recipe of a launch, and the warning for a script that has no team to compare it with its checkpoint."""
 
 import os
 import shutil
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
-from support.launches import A
 from support.stores import write_tree
 
+from frogzmq.client.recipes import bounded, describe_command, differences
 from frogzmq.errors import ConfigError
 from frogzmq.remote.launcher.contents import CommandLine, LocalContext, SweepOutputs, check_contents
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.provenance import record_outputs
+from frogzmq.remote.launcher.provenance import describe_inputs, record_outputs
 from frogzmq.remote.launcher.records import DeliveryRecord, Records, fingerprint
+from frogzmq.remote.launcher.shipping import add_contents
 from frogzmq.remote.launcher.start.options import LaunchOptions
 from frogzmq.remote.launcher.start.preparation import draft_spec
 from frogzmq.store.disk import Store
-from frogzmq.wire.launch import JobState
+from frogzmq.wire.launch import JobSpec
 
-CODE = ["train.py", "net/layers.py", "conf/base.yaml", "named.json"]
-NOT_CODE = ["rates.txt", "README.md", "scores.json"]
+INPUTS = {
+    "train.py": "train.py",
+    "net/layers.py": "net/",
+    "named.json": "named.json",
+    "data.txt": "data.txt",
+    "images/cat.png": "the shared images",
+}
+OTHERS = ["rates.txt", "README.md", "nohup.out"]
 
 
 class Project:
     def __init__(self, directory, store):
-        self.root = write_tree(directory / "project", dict.fromkeys(CODE + NOT_CODE, b"0")).resolve()
+        self.root = write_tree(directory / "project", dict.fromkeys([*INPUTS, *OTHERS], b"0")).resolve()
         self.records = Records(directory)
         self.store = store
-        self.jobs = []
 
     def edit(self, path, content=b"1"):
         write_tree(self.root, {path: content})
 
-    def run(self, outputs=("out",), state=JobState.FINISHED, model=b"weights", script="train.py"):
+    def run(self, outputs=("out",), script="train.py", arguments=(), has_team=False):
         """Launch a job into each directory, and store its results. Return the launch's warnings."""
-        command = CommandLine(script, ["--config=./named.json"])
+        command = CommandLine(script, ["--config=./named.json", *arguments], shares=["images"])
         here = LocalContext(self.root, {}, self.store, self.records.result_directories())
         contents = check_contents(command, here, print, SweepOutputs(outputs, outputs))
+        with ExitStack() as holds:
+            recipe = describe_inputs(contents, add_contents(self.store, contents, holds, print), "rates.txt")
+        drafts = {output: draft_spec(command, contents, LaunchOptions("all")) for output in outputs}
         specs = [
-            draft_spec(command, contents, LaunchOptions("all")).model_copy(update={"output": output})
-            for output in outputs
+            JobSpec(**dict(draft) | {"output": name, "recipe": recipe}) for name, draft in drafts.items()
         ]
         warnings = []
-        record_outputs(self.records, contents, specs, self.jobs, warnings.append)
+        record_outputs(self.records, contents, specs, warnings.append, has_team=has_team)
         for spec in specs:
-            directory = write_tree(self.root / spec.output, {"model": model})
-            delivery = DeliveryRecord(job=spec.full_name, files={"model": fingerprint(directory / "model")})
+            directory = write_tree(self.root / spec.output, {"model": b"weights"})
+            files = {"model": fingerprint(directory / "model")}
+            delivery = DeliveryRecord(
+                job=spec.full_name, files=files, recipe=self.records.launch(spec.id).recipe
+            )
             self.records.save_delivery(directory, delivery)
-            self.jobs.append(Job({A: spec.status(A.peer, A.name, state)}))
         return warnings
 
 
@@ -58,16 +67,16 @@ def project(tmp_path):
         yield Project(tmp_path, store)
 
 
-@pytest.mark.parametrize("path", CODE)
-def test_the_warning_names_the_edited_file_and_the_remedy(project, path):
+@pytest.mark.parametrize(("path", "name"), INPUTS.items())
+def test_the_warning_names_the_edit_and_the_remedy(project, path, name):
     assert project.run() == []
     project.edit(path)
     [warning] = project.run()
-    assert f"out has finished results of other code (changed: {path})" in warning
+    assert f"since the results in out were made: {name}." in warning
     assert "another --output" in warning
 
 
-@pytest.mark.parametrize("path", [*NOT_CODE, "new_plot.py", "out/hparams.yaml", "other/hparams.yaml"])
+@pytest.mark.parametrize("path", [*OTHERS, "new_plot.py", "out/hparams.yaml", "other/hparams.yaml"])
 def test_other_changes_get_no_warning(project, path):
     project.run(["other"])
     write_tree(project.root, {"out/hparams.yaml": b"0", "other/hparams.yaml": b"0"})
@@ -77,35 +86,43 @@ def test_other_changes_get_no_warning(project, path):
     assert project.run() == []
 
 
-def test_another_script_is_other_code(project):
+def test_another_command_is_named(project):
     project.run()
     project.edit("fixed.py")
-    assert "fixed.py instead of train.py" in project.run(script="fixed.py")[0]
+    assert "made: the arguments, the program." in project.run(script="fixed.py", arguments=["--fast"])[0]
 
 
-@pytest.mark.parametrize("state", [JobState.STOPPED, JobState.FAILED])
-def test_resuming_after_a_fix_gets_no_warning(project, state):
-    project.run(state=state)
-    project.edit("train.py")
-    assert project.run() == []
-    assert project.run() == []
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--resume"],
+        ["--resume_from_checkpoint", "out/checkpoint-9"],
+        ["--resume-from=last"],
+        ["+resume=true"],
+    ],
+)
+def test_a_scripts_own_option_to_resume_is_no_change(words):
+    before = describe_command("train.py", ["data.txt", "--lr", "1"])
+    assert describe_command("train.py", [*words, "data.txt", "--lr", "1"]) == before
+    assert describe_command("train.py", [*words, "other.txt", "--lr", "1"]) != before
 
 
-def test_a_sweep_gets_one_warning_for_its_finished_lines(project):
-    project.run(["out/1", "out/3"])
-    project.run(["out/2"], JobState.FAILED)
-    project.edit("train.py")
-    [warning] = project.run(["out/1", "out/2", "out/3", "out/4"])
-    assert warning.startswith("warning: out/1, out/3 have finished")
+def test_an_edit_is_noticed_among_more_files_than_a_recipe_lists():
+    entries = {f"{number}.py": "0" for number in range(500)}
+    assert differences(bounded(entries), bounded(entries | {"499.py": "1"})) == ["other files"]
 
 
-@pytest.mark.parametrize("state", [JobState.FINISHED, JobState.STOPPED])
-def test_an_ignored_warning_repeats_until_the_results_are_replaced(project, state):
+def test_a_team_warns_by_itself(project):
     project.run()
     project.edit("train.py")
-    assert project.run(state=state)
-    assert project.run(model=b"trained again")
-    assert project.run() == []
+    assert project.run(has_team=True) == []
+
+
+def test_a_sweep_gets_one_warning(project):
+    project.run(["out/1", "out/3"])
+    project.edit("train.py")
+    [warning] = project.run(["out/1", "out/2", "out/3"])
+    assert "the results in out/1, out/3 were" in warning
 
 
 def test_deleted_results_get_no_warning(project):
@@ -113,14 +130,6 @@ def test_deleted_results_get_no_warning(project):
     project.edit("train.py")
     shutil.rmtree(project.root / "out")
     project.edit("out/notes.txt")
-    assert project.run() == []
-    assert project.run() == []
-
-
-def test_a_launch_whose_code_was_not_recorded_gets_no_warning(project):
-    project.run()
-    project.records.save_launch(project.jobs[0].id, project.root, "out", [])
-    project.edit("train.py")
     assert project.run() == []
 
 

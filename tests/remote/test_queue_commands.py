@@ -311,7 +311,7 @@ def test_a_corrected_line_starts_without_its_unfetched_results(site):
     assert "remain on its workers" in site.run("--rerun", "1", *SWEEP)
     assert Path("runs/1/model").read_text() == "corrected" + Path("data/samples").read_text()
     again = ("--queue", "--output", "runs/1", "train.py", "--rate", "other")
-    assert "which had other arguments. The script may resume" in site.run(*again)
+    assert "were made: the arguments. The script may resume" in site.run(*again)
 
 
 def test_results_stay_for_the_launcher_and_missing_ones_are_reported(site):

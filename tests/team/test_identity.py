@@ -171,7 +171,8 @@ def test_resuming_with_changed_settings_keeps_the_identity(
     first = start_running(scripted, changed, step=10)
     late = join_and_finish(scripted, first, replace(changed, team=changed.team | {"checkpoint": old}))
     assert "Loaded the checkpoint" in late.log
-    assert Checkpoint(old).load().position == Checkpoint(new).load().position
+    positions = [Checkpoint(path).load().position.model_copy(update={"record": None}) for path in (old, new)]
+    assert positions[0] == positions[1]
 
 
 @pytest.mark.integration

@@ -158,9 +158,9 @@ def test_a_slurm_run_survives_a_requeue_but_not_a_change_of_experiment(monkeypat
     def runs(env, command="train.py", job=None, count=1):
         monkeypatch.setattr(slurm, "_runs_by_directory", slurm.Counter())
         with started(env, command):
-            return {slurm.claim_slurm_run(job, Path("out")) for _ in range(count)}
+            return {slurm.next_slurm_name(team_name(job), Path("out")) for _ in range(count)}
 
-    assert runs({}) == {None}
+    assert runs({}) == {""}
     assert runs(array_task(0)) == runs(array_task(0)) != runs(array_task(1))
     assert runs(array_task(0), "train.py 0", "digits") == runs(array_task(1), "train.py 1", "digits")
     job = {"SLURM_JOB_ID": "1"}

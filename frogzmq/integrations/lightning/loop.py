@@ -186,11 +186,15 @@ class FitLoop:
         self._end_last_epoch(has_trained)
         if has_trained:
             self._trainer.fit_loop.on_run_end()
+        elif self._options.program_run and not self.team.is_paused:
+            # The program has not ended well before, and may save its model in `on_train_end`.
+            self._trainer.fit_loop.on_run_start()
+            self._trainer.fit_loop.on_run_end()
         elif not self.team.is_paused:
             logger.warning(
                 "TeamStrategy: The run has already ended at step %d, so fit() does not train. To continue, "
                 "raise max_epochs, max_steps or max_time. To start again, use another checkpoint "
-                "directory.",
+                "directory, or pass --new to `frogzmq run`.",
                 self._step,
             )
         for files in self._files:

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from frogzmq.advice import option
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.team.launch.slurm import claim_slurm_run
+from frogzmq.team.launch.names import team_name
+from frogzmq.team.launch.slurm import next_slurm_name
 from frogzmq.team.state.checkpoint import Checkpoint
 
 logger = logging.getLogger(__name__)
@@ -24,14 +27,16 @@ def is_hpc_checkpoint(path: object) -> bool:
     return re.fullmatch(r"hpc_ckpt_\d+\.ckpt", Path(str(path)).name) is not None
 
 
-def ignore_hpc_checkpoints(trainer: Any) -> None:
-    """Keep the trainer from loading such a file, which it does by itself if it finds one."""
+def ignore_checkpoints(trainer: Any, is_ignored: Callable[[Any], bool]) -> None:
+    """Keep the trainer from loading the files that the team's checkpoint replaces."""
     connector = trainer._checkpoint_connector
 
     def resume_start(checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
-        if is_hpc_checkpoint(checkpoint_path):
+        if is_ignored(checkpoint_path):
             logger.warning(
-                "TeamStrategy: Ignoring %s. A team resumes from its own checkpoint.", checkpoint_path
+                "%s: Ignoring %s. A team resumes from its own checkpoint.",
+                option("TeamStrategy"),
+                checkpoint_path,
             )
             checkpoint_path = None
         type(connector).resume_start(connector, checkpoint_path, *args, **kwargs)
@@ -45,5 +50,5 @@ def provide_checkpoint(trainer: Any, options: TeamOptions) -> None:
     if "checkpoint" in options.values or not is_requeued or "://" in trainer.default_root_dir:
         return
     root = Path(trainer.default_root_dir).absolute()
-    if (run := claim_slurm_run(options.values.get("job"), root)) is not None:
-        options.values["checkpoint"] = Checkpoint(root / f"_team-{run.id}", seconds=_NEVER_S)
+    if name := next_slurm_name(team_name(options.values.get("job")), root):
+        options.values["checkpoint"] = Checkpoint(root / f"_team-{name}", seconds=_NEVER_S)

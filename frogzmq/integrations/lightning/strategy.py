@@ -121,7 +121,7 @@ class TeamStrategy:
     def setup_environment(self) -> None:
         self._base.setup_environment()
         trainer = self.lightning_module.trainer
-        requeue.ignore_hpc_checkpoints(trainer)
+        requeue.ignore_checkpoints(trainer, self._resumes_in_place_of)
         for logger in trainer.loggers:
             if not any(known.logger is logger for known in self._loggers):
                 self._loggers.append(LeaderLogger(trainer, logger))
@@ -137,6 +137,10 @@ class TeamStrategy:
             for logger in self._loggers:
                 logger.restrict()
             trainer.fit_loop.run = partial(self._fit, trainer, ConfigFiles(trainer))
+
+    def _resumes_in_place_of(self, path: Any) -> bool:
+        """Return whether the team's checkpoint replaces this file, which the trainer is about to load."""
+        return requeue.is_hpc_checkpoint(path)
 
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":

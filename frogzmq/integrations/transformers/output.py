@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from filelock import FileLock, Timeout
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS, filter_repo_objects
@@ -21,6 +22,7 @@ from frogzmq.integrations.names import TEAM_MARKER
 from frogzmq.integrations.run_directory import RunDirectory
 from frogzmq.platform.files import remove_tree
 from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.wire.runs import RunChoice
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +36,15 @@ class OutputDirectory(RunDirectory):
 
     def _has_checkpoints(self) -> bool:
         return super()._has_checkpoints() or self._latest_trainer_checkpoint() is not None
+
+    def override(self, resume_from_checkpoint: Any) -> Any:
+        """Apply ``--new`` or ``--resume`` to that argument. A checkpoint from elsewhere stays."""
+        if self.launch.choice is RunChoice.RESUME:
+            return resume_from_checkpoint or True
+        is_named = resume_from_checkpoint and not isinstance(resume_from_checkpoint, bool)
+        if is_named and Path(resume_from_checkpoint).resolve().parent != self._path.resolve():
+            return resume_from_checkpoint
+        return None
 
     def checkpoint_to_import(self, resume_from_checkpoint: str | bool) -> str | None:
         """Return the Trainer's checkpoint that ``train()`` starts from, or None to use the team's own.

@@ -30,6 +30,7 @@ from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.integrations.versions import require_attributes
 from frogzmq.logs import log_routine
+from frogzmq.team.state.checkpoint.decision import Action, Decision, Reason
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -73,9 +74,12 @@ class TeamTrainer(Trainer):
         if trial is not None:
             raise ConfigError(f"{CALLER}: hyperparameter_search() is not supported. Run one job per trial.")
         program_run = self.team_options.program_run
-        directory = OutputDirectory(self.args.output_dir, program_run)
-        directory.claim(self.team_options.values.get("job"))
-        resume = self._choose_checkpoint(directory, resume_from_checkpoint)
+        directory = OutputDirectory(self.args.output_dir, program_run, self.team_options.values.get("job"))
+        directory.claim()
+        decision = directory.decide()
+        if decision.reason is Reason.OPTION:
+            resume_from_checkpoint = directory.override(resume_from_checkpoint)
+        resume = self._choose_checkpoint(directory, decision, resume_from_checkpoint)
         if self._imported is not None:
             kwargs["resume_from_checkpoint"] = self._imported
         if self.team is None:
@@ -94,7 +98,7 @@ class TeamTrainer(Trainer):
             # A task of an array that starts after the end needs the final state.
             is_needed = resume or self.args.save_strategy != "no" or directory.is_shared_by_slurm_array
             if "checkpoint" not in self.team_options.values and (is_needed or program_run):
-                self._team_checkpoint = directory.open_checkpoint(resume)
+                self._team_checkpoint = directory.open_checkpoint(resume=resume)
             output = super().train(ignore_keys_for_eval=ignore_keys_for_eval, **kwargs)
             if self.team is None:  # such a loop may not call the callbacks either
                 self._require_team_loop()
@@ -118,18 +122,14 @@ class TeamTrainer(Trainer):
                 "frogzmq backend."
             )
 
-    def _choose_checkpoint(self, directory: OutputDirectory, resume_from_checkpoint: Any) -> bool:
+    def _choose_checkpoint(
+        self, directory: OutputDirectory, decision: Decision, resume_from_checkpoint: Any
+    ) -> bool:
         """Set ``_imported``, and return whether to resume from the team's checkpoint instead."""
         self._imported = None
-        if (self.team is None and directory.was_paused()) or directory.continues_command():
+        if decision.action is Action.RESTORE:
             return True
-        if directory.continues_slurm_run():
-            log_routine(
-                logger,
-                "Continuing the run that this Slurm job has begun in %s. For a new run, use another "
-                "output_dir.",
-                self.args.output_dir,
-            )
+        if decision.action is Action.CONTINUE and directory.has_team_checkpoint():
             return True
         if not resume_from_checkpoint:
             return False

@@ -29,7 +29,6 @@ from frogzmq.wire import limits
 from frogzmq.wire.launch import LocalEnvironment
 
 MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
-CODE_SUFFIXES = (".py", ".pyx", ".c", ".cpp", ".cu", ".h", ".yaml", ".yml", ".toml", ".gin")
 
 
 class CommandLine(NamedTuple):
@@ -73,7 +72,7 @@ class Contents:
     links: dict[str, str]  # those of the project, and their targets
     script: str
     search_path: list[str]  # the directories from which the script may import
-    code_files: list[str]  # the project's source and configuration files
+    input_files: list[str]  # the project's files, except for the results of any job
     shares: list[SharedPath]
     models: list[SharedPath]
     output: str
@@ -146,7 +145,11 @@ def check_contents(
         links=links,
         script=script_file or request.script,
         search_path=search_path,
-        code_files=[*entry_points, *_code_files(selection.files, request.arguments, earlier_results)],
+        input_files=[
+            path
+            for path in selection.files
+            if not any(is_within(path, results) for results in earlier_results)
+        ],
         shares=listed,
         models=[lister.model(model.name, model.root, model.files) for model in models],
         output=output,
@@ -204,14 +207,6 @@ def _earlier_results(
     for directory in selection.directories:
         if has_results(root / directory) and any(is_within(file, directory) for file in selection.files):
             yield directory
-
-
-def _code_files(files: Iterable[str], arguments: Sequence[str], results: Iterable[str]) -> list[str]:
-    """Select the code outside the ``results`` directories. JSON is data unless an argument names it."""
-    named = {Path(text.rpartition("=")[2]).as_posix() for text in arguments if text.endswith(".json")}
-    excluded = tuple(f"{directory}/" for directory in results)
-    code = [path for path in files if path.endswith(CODE_SUFFIXES) or path in named]
-    return [path for path in code if not path.startswith(excluded)]
 
 
 class _Lister:

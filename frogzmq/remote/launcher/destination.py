@@ -44,7 +44,7 @@ class Destination:
     def read(self, versions: Iterable[Version], delivered: Mapping[str, Fingerprint]) -> dict[str, LocalFile]:
         """Return the local files that a merge of ``versions`` could affect."""
         paths = {path for version in versions for path in version.files}
-        for prefix in checkpoint_directories(paths):
+        for prefix in checkpoint_directories([*paths, *self._shipped, *delivered]):
             paths |= {f"{prefix}{file.name}" for file in (self._directory / prefix).glob("step-*")}
             paths |= {f"{prefix}chunks/{file.name}" for file in (self._directory / prefix).glob("chunks/*")}
         local = {}

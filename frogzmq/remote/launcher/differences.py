@@ -46,7 +46,7 @@ class Comparison:
     def describe_agreement(self) -> str:
         """Return a sentence if several machines have saved weights, and all of those are identical."""
         saved = {}
-        for machine, _, files in self._complete:
+        for machine, _, files, *_ in self._complete:
             if weights := {path: digest for path, digest in files.items() if self._is_weights(path, digest)}:
                 saved[machine] = frozenset(weights.items())
         if self._disagreeing or len(saved) < 2 or len(set(saved.values())) > 1:

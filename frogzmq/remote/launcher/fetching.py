@@ -227,6 +227,15 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
     )
 
 
+def leave_deleted_results(records: Records, awaited: AwaitedRecord, name: str, display: Display) -> None:
+    """Stop awaiting the results of an output directory that the user has deleted, and say where they are."""
+    records.settle(awaited.id)
+    display.say(
+        f"{name} was deleted, so this job starts without the results of job {awaited.job}. They remain on "
+        f"its workers. To fetch them, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
+    )
+
+
 def warn_about_unfetched(
     cluster: Cluster, answers: Answers, contents: Contents, awaited_id: str, display: Display
 ) -> None:

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.names import join_names, quote_job
+from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobState, JobStatus, Results
+from frogzmq.wire.runs import LoopState
 
 
 def attempt_number(status: JobStatus) -> int:
@@ -96,6 +98,34 @@ class Job:
         return ended | self.statuses
 
     @property
+    def leaders(self) -> set[PeerId]:
+        """The machines that led when an elastic job's last loop ended. A partition can leave several."""
+        reports = [status.training for status in self.last_seen.values() if status.training]
+        last = max((report.number for report in reports), default=0)
+        leaders = {report.leader for report in reports if report.leader and report.number == last}
+        return set(leaders) if self.info.elastic else set()
+
+    @property
+    def deciding(self) -> dict[Machine, JobStatus]:
+        """The known statuses that decide how the job ends: its leaders', if there are any."""
+        leaders = self.leaders
+        return {
+            machine: status for machine, status in self.known.items() if machine.peer in leaders
+        } or self.known
+
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether an elastic job's script has run to its end, so that no further machine is of use.
+
+        A member that has left its loop early may have caught an error, so the others must have ended too.
+        """
+        finished = [status for status in self.known.values() if status.state is JobState.FINISHED]
+        if any(status.training is None or not status.training.is_open for status in finished):
+            return True
+        has_members = any(status.state is JobState.RUNNING for status in self.last_seen.values())
+        return bool(finished) and not has_members
+
+    @property
     def results(self) -> Results:
         """The results on the machine from which the least has been fetched."""
         states = {Results.NONE, *(status.results for status in self.known.values())}
@@ -144,8 +174,8 @@ class Job:
         if self.statuses:
             return False
         if self.known:
-            is_finished = self.info.elastic and self.state is JobState.FINISHED
-            return not is_finished and len(self.known) < len(self.remembered)
+            is_decided = self.info.elastic and self.has_reached_end
+            return not is_decided and len(self.known) < len(self.remembered)
         if self.entry is not None:
             return self.entry.state is JobState.RUNNING
         keeper = self.absent_keeper  # one that refuses this machine has stopped its jobs
@@ -163,11 +193,27 @@ class Job:
         order = [JobState.RUNNING, JobState.PREPARING, JobState.STOPPING, JobState.QUEUED]
         if self.info.elastic:
             order += [JobState.FINISHED, JobState.PAUSED, JobState.STOPPED, JobState.FAILED]
+            if self.known:
+                states = {state for state in states if not state.is_final} | self.final_states
             if {status.state for status in self.known.values() if has_started(status)} == {JobState.FAILED}:
                 states.discard(JobState.STOPPED)  # on machines that were still waiting to start it
         else:
             order += [JobState.PAUSED, JobState.FAILED, JobState.STOPPED, JobState.FINISHED]
         return next(state for state in order if state in states)
+
+    @property
+    def final_states(self) -> set[JobState]:
+        """The ends that count for an elastic job."""
+        statuses = self.deciding.values()
+        states = {status.state for status in statuses if status.state.is_final}
+        reports = [status.training for status in statuses if status.state is JobState.FINISHED]
+        was_paused = any(
+            status.state is JobState.STOPPED and status.training and status.training.state is LoopState.PAUSED
+            for status in statuses
+        )
+        if was_paused and all(report and report.is_open for report in reports):
+            states.discard(JobState.FINISHED)  # the team was still training when it was stopped
+        return states
 
     @property
     def label(self) -> str:

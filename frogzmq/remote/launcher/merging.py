@@ -1,19 +1,23 @@
 """Merges the output directories of a job's machines with the local one. This module does no I/O.
 
-Every machine starts with the *base*: the files that the output directory had at the launch. A file that
-still equals the base is no result, so any machine's change to it takes precedence. A Team's checkpoint
-directory is merged as a whole, because its manifests and chunks are only valid together.
+Every machine starts with the *base*: the files that the output directory had at the launch. A file that a
+machine has not written is no result, so any machine's change to it takes precedence. A Team's checkpoint
+directory is merged as a whole, because its manifests, chunks and markers are only valid together.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
+from frogzmq.remote.names import is_chunk
+
 _MANIFEST = re.compile(r"(.*/|)step-(\d{12})\.json")
-_CHECKPOINT_FILE = re.compile(r"(.*/|)(?:step-\d{12}\.\w+|chunks/[0-9a-f]{64}|lock)")
+_MARKER = r"stop-\d+\.(?:lifted|kept)|max_time|command|slurm-\d+-[0-9a-f]{8}"
+_CHECKPOINT_FILE = re.compile(rf"(.*/|)(?:step-\d{{12}}\.\w+|chunks/[0-9a-f]{{64}}|lock|{_MARKER})")
 
 Digests: TypeAlias = Mapping[str, str]  # relative path -> digest of the file, or the target of the link
 
@@ -24,6 +28,18 @@ class Version(NamedTuple):
     machine: str
     is_finished: bool
     files: Digests
+    progress: tuple[int, int] = (0, 0)  #: The number of its last training, and its step.
+    score: float | None = None  #: That of its best model, with a sign that makes a higher one better.
+    is_leader: bool = False  #: Whether it led the team when the loop ended.
+    rewritten: Collection[str] = ()  #: The files that it has written again, with the content of the base.
+
+    def has_written(self, path: str, base: Digests) -> bool:
+        return path in self.files and (self.files[path] != base.get(path) or path in self.rewritten)
+
+    def rank(self, *, is_fetched: bool = False) -> tuple[bool, tuple[int, int], float, bool, bool]:
+        """Return a key by which the better version sorts later."""
+        score = -math.inf if self.score is None else self.score
+        return self.is_finished, self.progress, score, is_fetched, self.is_leader
 
 
 class LocalFile(NamedTuple):
@@ -66,16 +82,12 @@ def _directory_of(path: str) -> str | None:
 
 def plan_merge(versions: Sequence[Version], base: Digests, local: Mapping[str, LocalFile]) -> Merge:
     """Decide how to merge at least one version into the local files."""
-
-    def rank(version: Version) -> tuple[bool, int, int, str]:
-        # A follower that has ended by itself may be many steps behind the others.
-        changed = [path for path, digest in version.files.items() if base.get(path) != digest]
-        step = max(map(_step, changed), default=-1)
-        return not version.is_finished, -step, -len(changed), version.machine
-
-    ranked = sorted(versions, key=rank)
+    # Without a leader, the machine that has written the most usually has rank 0.
+    ranked = sorted(versions, key=lambda version: version.machine)
+    ranked.sort(key=lambda version: -sum(version.has_written(path, base) for path in version.files))
+    ranked.sort(key=Version.rank, reverse=True)
     merge = Merge()
-    directories = checkpoint_directories(path for version in ranked for path in version.files)
+    directories = checkpoint_directories([*base, *(path for version in ranked for path in version.files)])
     for directory in sorted(directories):
         _merge_checkpoint(merge, directory, ranked, base, local)
     for path in sorted({*base, *(path for version in ranked for path in version.files)}):
@@ -89,13 +101,15 @@ def plan_merge(versions: Sequence[Version], base: Digests, local: Mapping[str, L
 def _merge_file(
     merge: Merge, path: str, ranked: list[Version], base: Digests, local: LocalFile | None
 ) -> None:
+    def rank(version: Version) -> tuple[bool, tuple[int, int], float, bool, bool]:
+        return version.rank(is_fetched=local is not None and local.digest == version.files[path])
+
     changes: dict[str, Choice] = {}
-    for version in ranked:
-        digest = version.files.get(path)
-        if digest is not None and digest != base.get(path):
-            changes.setdefault(digest, Choice(version.machine, path, digest))
-    if not changes:
-        was_deleted = ranked[0].is_finished and path not in ranked[0].files
+    writers = [version for version in ranked if version.has_written(path, base)]
+    for version in sorted(writers, key=rank, reverse=True):
+        changes.setdefault(version.files[path], Choice(version.machine, path, version.files[path]))
+    if changes.keys() <= {base.get(path)}:
+        was_deleted = ranked[0].is_finished and path not in ranked[0].files and not changes
         if was_deleted and local == LocalFile(base[path], True):
             merge.deletions.append(path)
         elif local is None and path in ranked[0].files:
@@ -112,20 +126,36 @@ def _merge_file(
 def _merge_checkpoint(
     merge: Merge, directory: str, ranked: list[Version], base: Digests, local: Mapping[str, LocalFile]
 ) -> None:
-    def manifests(files: Digests) -> dict[str, str]:
-        return {path: files[path] for path in files if _directory_of(path) == directory and _step(path) >= 0}
+    def description(files: Digests) -> dict[str, str]:
+        """Select the manifests and the markers."""
+        paths = [path for path in files if _directory_of(path) == directory and path != f"{directory}lock"]
+        return {path: files[path] for path in paths if not is_chunk(path)}
 
     def last_step(version: Version) -> int:
-        return max(map(_step, manifests(version.files)))
+        return max(map(_step, description(version.files)), default=-1)
 
-    holders = [version for version in ranked if manifests(version.files)]
-    changed = [version for version in holders if manifests(version.files) != manifests(base)]
-    if not changed and manifests({path: file.digest for path, file in local.items()}):
+    def has_changed(version: Version) -> bool:
+        """Return whether it has saved a checkpoint, or has renamed the shipped one for a new run."""
+        has_shipped = set(shipped.values()) <= set(version.files.values())
+        may_be_empty = version.is_finished or has_shipped
+        return description(version.files) != shipped and (last_step(version) >= 0 or may_be_empty)
+
+    def rank(version: Version) -> tuple[object, ...]:
+        # If the leader has failed after the loop, only its checkpoint says that the run is unfinished.
+        has_failed_as_leader = version.is_leader and not version.is_finished
+        has_ended = version.is_finished or version.is_leader
+        is_fetched = description(version.files) == stored
+        return has_ended, last_step(version), has_failed_as_leader, version.rank(is_fetched=is_fetched)
+
+    shipped, stored = description(base), description({path: file.digest for path, file in local.items()})
+    changed = list(filter(has_changed, ranked))
+    holders = [version for version in changed or ranked if last_step(version) >= 0]
+    if not changed and (stored or not holders):
         return
-    best = max(changed or holders, key=lambda version: (version.is_finished, last_step(version)))
+    best = max(holders or changed, key=rank)
     dropped = [
         f"{version.machine} (step {last_step(version)})"
-        for version in changed
+        for version in holders
         if last_step(version) != last_step(best)
     ]
     if dropped:

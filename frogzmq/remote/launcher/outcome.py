@@ -29,8 +29,12 @@ class Outcome(NamedTuple):
 def outcome_of(job: Job, *, was_stop_requested: bool = False) -> Outcome:
     """Judge a job. If this command has stopped it, processes that failed meanwhile count as stopped."""
     states = {status.state for status in job.known.values()}
-    if job.info.elastic and JobState.FINISHED in states:
-        return Outcome(Ending.FINISHED, 0)
+    if job.info.elastic and job.has_reached_end:
+        ends = job.final_states
+        if JobState.FINISHED in ends:
+            return Outcome(Ending.FINISHED, 0)
+        if ends == {JobState.FAILED} and not was_stop_requested:
+            return _failure(job)
     has_failure = JobState.FAILED in states or bool(job.declined)
     if has_failure and not job.info.elastic and not was_stop_requested:
         return _failure(job)
@@ -49,7 +53,7 @@ def _failure(job: Job) -> Outcome:
 
     A worker that is paused or stopped ends its processes with 130, but that code means "stopped" here.
     """
-    for machine in sorted(job.known, key=lambda machine: machine.name):
+    for machine in sorted(job.deciding, key=lambda machine: machine.name):
         status = job.known[machine]
         code = exit_status(status.exit_code or 0)
         if status.state is JobState.FAILED and code not in (0, EXIT_CHECK_FAILED, EXIT_INTERRUPTED):

@@ -28,6 +28,7 @@ MIN_SWEEP_DIRECTORIES = 3
 # Scripts often have their own --output, --env or --gpus.
 LAUNCH_OPTIONS = {
     "--detach",
+    "--new",
     "--share",
     "--queue",
     "--sweep",

@@ -1,80 +1,54 @@
-"""Tracks which code produced an output directory, because a script that resumes there may train nothing.
-
-A snapshot's digest cannot tell, because it also changes with the results, the sweep's file and any notes.
-"""
+"""Describes the files that a launch ships, for its recipe, and records them with its output directories."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
-from functools import cache
 
+from frogzmq.client import recipes
+from frogzmq.client.script import DIGEST_CHARS
 from frogzmq.remote.launcher.contents import Contents
-from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.paths import relative_to
 from frogzmq.remote.launcher.preflight import Report
-from frogzmq.remote.launcher.records import CodeRecord, Fingerprint, LaunchRecord, Records, fingerprint
+from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.shipping import Shipment
 from frogzmq.remote.names import join_names
-from frogzmq.wire.launch import JobSpec, JobState
+from frogzmq.wire.launch import JobSpec
 
-_DIGEST_CHARS = 16
+
+def describe_inputs(contents: Contents, shipment: Shipment, sweep_file: str | None) -> dict[str, str]:
+    """Return the recipe's entries for the files. A sweep's file counts only as each line's arguments."""
+    shared = {
+        f"the shared {share.name}": share.digest[:DIGEST_CHARS]
+        for share in (*shipment.shares, *shipment.models)
+    }
+    excluded = relative_to(contents.root, sweep_file) if sweep_file else None
+    paths = [path for path in contents.input_files if path != excluded]
+    return recipes.bounded(shared | recipes.describe_files(contents.root, paths))
 
 
 def record_outputs(
-    records: Records, contents: Contents, specs: Iterable[JobSpec], earlier: Iterable[Job], report: Report
+    records: Records, contents: Contents, specs: Iterable[JobSpec], report: Report, *, has_team: bool
 ) -> None:
-    """Record each job's output directory and code. Warn once about finished results of other code."""
-    outputs = {spec.id: spec.output for spec in specs if spec.output}
-    if not outputs:
-        return
-    code = _read_code(contents)
-    code_id = records.save_code(code)
-    jobs = {job.full_name: job for job in earlier}
-    changes_since = cache(lambda origin: _changes(records.code(origin), code))
+    """Record each job's output directory and recipe.
+
+    A team compares the recipe with its checkpoint's. Other scripts may resume from files that say nothing
+    about their run, so they get one warning if the results in their directories had another recipe.
+    """
     stale: dict[str, list[str]] = {}
-    for job_id, output in outputs.items():
-        paths = contents.output_files.get(output, [])
-        delivery = records.delivery(contents.root / output)
-        results = {path: delivery.files[path] for path in paths if path in delivery.files}
-        stale_code = ""
-        if results and (job := jobs.get(delivery.job)) and (launch := records.launch(job.job_id)):
-            origin = _finished_code(launch, job.state, results)
-            if changes := changes_since(origin):
-                stale[output], stale_code = changes, origin
-        records.save_launch(job_id, contents.root, output, paths, code=code_id, stale_code=stale_code)
+    for spec in specs:
+        if not spec.output:
+            continue
+        recipe = recipes.describe_command(spec.script, spec.arguments) | spec.recipe
+        paths = contents.output_files.get(spec.output, [])
+        delivery = records.delivery(contents.root / spec.output)
+        changed = recipes.differences(delivery.recipe, recipe)
+        if changed and not has_team and delivery.files.keys() & paths:
+            stale[spec.output] = changed
+        records.save_launch(spec.id, contents.root, spec.output, paths, recipe)
     if stale:
-        report(_describe(stale))
-
-
-def _read_code(contents: Contents) -> CodeRecord:
-    code = CodeRecord(script=contents.script, files={})
-    for path in contents.code_files:
-        with suppress(OSError):  # shipping the file reports that
-            code.files[path] = fingerprint((contents.root / path).resolve()).digest[:_DIGEST_CHARS]
-    return code
-
-
-def _finished_code(launch: LaunchRecord, state: JobState, results: dict[str, Fingerprint]) -> str:
-    """Return the id of the code whose finished run is among a launch's ``results``, or an empty string."""
-    shipped = {(path, file.digest) for path, file in launch.shipped.items()}
-    if launch.stale_code and any((path, file.digest) in shipped for path, file in results.items()):
-        return launch.stale_code  # the user ignored the warning, and the job kept some of the old files
-    return launch.code if state is JobState.FINISHED else ""
-
-
-def _changes(old: CodeRecord | None, new: CodeRecord) -> list[str]:
-    """Return the edited files. One that was added or removed rarely matters without an edit to another."""
-    if old is None:
-        return []
-    if old.script != new.script:
-        return [f"{new.script} instead of {old.script}"]
-    return [path for path, digest in new.files.items() if old.files.get(path, digest) != digest]
-
-
-def _describe(stale: dict[str, list[str]]) -> str:
-    changed = sorted({path for changes in stale.values() for path in changes})
-    verb = "has" if len(stale) == 1 else "have"
-    return (
-        f"warning: {join_names(stale)} {verb} finished results of other code (changed: "
-        f"{join_names(changed)}). The script may resume from them and train nothing. To train from the "
-        "start, stop this launch and repeat it with another --output."
-    )
+        changed = sorted({name for names in stale.values() for name in names})
+        report(
+            f"warning: The following has changed since the results in {join_names(stale)} were made: "
+            f"{join_names(changed)}. The script may resume from them. To train from the start, stop this "
+            "launch and repeat it with another --output."
+        )

@@ -64,15 +64,8 @@ class LaunchRecord(_Record):
     root: str  #: The working directory.
     directory: str  #: The output directory, as an absolute path.
     shipped: dict[str, Fingerprint]  #: Its files at the launch.
-    code: str = ""  #: The id of its ``CodeRecord``.
-    stale_code: str = ""  #: That of other code whose finished results were among those files.
-
-
-class CodeRecord(_Record):
-    """The code of one or more launches."""
-
-    script: str
-    files: dict[str, str]  #: The digests of the source and configuration files, by relative path.
+    existed: bool = False  #: Whether it existed then.
+    recipe: dict[str, str] = {}  #: The digests of its command and its files.
 
 
 class ProjectRecord(_Record):
@@ -98,12 +91,16 @@ class OutputSource(NamedTuple):
     key: str
     name: str
     is_finished: bool
+    progress: tuple[int, int] = (0, 0)  #: This and the following fields are as in ``merging.Version``.
+    score: float | None = None
+    is_leader: bool = False
 
 
 class DeliveryRecord(_Record):
     """The latest results that an output directory has received."""
 
     job: str = ""  #: The job's full name.
+    recipe: dict[str, str] = {}  #: As in its ``LaunchRecord``.
     attempt: str = ""  #: The id of its attempt, if it has retries.
     created_at: float = 0.0  #: When that job was launched.
     digests: list[str] = []  #: The machines' output directories that were merged (see ``results``).
@@ -137,14 +134,7 @@ class Records:
         return self._read(f"job-{job_id}", LaunchRecord)
 
     def save_launch(
-        self,
-        job_id: str,
-        root: Path,
-        output: str,
-        paths: Iterable[str],
-        *,
-        code: str = "",
-        stale_code: str = "",
+        self, job_id: str, root: Path, output: str, paths: Iterable[str], recipe: dict[str, str] | None = None
     ) -> None:
         """Remember the files with which the directory ``output`` in ``root`` is about to be shipped."""
         directory = root / output
@@ -154,18 +144,24 @@ class Records:
         except OSError as error:
             raise ConfigError(f"Cannot read {error.filename}: {describe_os_error(error, root)}.") from None
         record = LaunchRecord(
-            root=str(root), directory=str(directory), shipped=shipped, code=code, stale_code=stale_code
+            root=str(root),
+            directory=str(directory),
+            shipped=shipped,
+            existed=directory.is_dir(),
+            recipe=recipe or {},
         )
         self._write(f"job-{job_id}", record)
 
-    def code(self, code_id: str) -> CodeRecord | None:
-        return self._read(f"code-{code_id}", CodeRecord)
-
-    def save_code(self, record: CodeRecord) -> str:
-        """Store the record and return its id, which is the same for equal code."""
-        code_id = blake3(record.model_dump_json().encode()).hexdigest(16)
-        self._write(f"code-{code_id}", record)
-        return code_id
+    def was_deleted(self, job_id: str, full_name: str) -> bool:
+        """Return whether the user has deleted or emptied a job's output directory since its launch."""
+        launch = self.launch(job_id)
+        if launch is None:
+            return False
+        directory = Path(launch.directory)
+        had_files = bool(launch.shipped) or self.delivery(directory).job == full_name
+        if not directory.is_dir():
+            return launch.existed or had_files
+        return had_files and all(path.name.startswith(".") for path in directory.iterdir())
 
     def project(self, job_id: str) -> ProjectRecord | None:
         """Return the record of a job, or of a sweep for all its lines."""

@@ -6,6 +6,7 @@ In the records, a machine's output is identified by the digests of its snapshot,
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import stat
 from collections.abc import Callable, Iterable, Mapping
@@ -21,13 +22,21 @@ from frogzmq.remote.launcher.differences import Comparison
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.merging import Version, plan_merge
-from frogzmq.remote.launcher.records import DeliveryKind, DeliveryRecord, OutputSource, Records, fingerprint
+from frogzmq.remote.launcher.records import (
+    DeliveryKind,
+    DeliveryRecord,
+    Fingerprint,
+    OutputSource,
+    Records,
+    fingerprint,
+)
 from frogzmq.remote.names import ATTEMPT_ID_CHARS, join_names, quote, quote_job
 from frogzmq.remote.project import OTHER_VERSIONS
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.store import staging
 from frogzmq.store.checkout import extract
 from frogzmq.store.disk import Store
+from frogzmq.store.spans import COARSE_TICK_NS
 from frogzmq.wire.launch import JobState, Results
 
 _DIGEST_CHARS = 64
@@ -77,6 +86,7 @@ class Delivery:
         self._report = report
         launch = records.launch(job.job_id) if kind == "output" else None
         self._base = launch.shipped if launch else {}
+        self._recipe = launch.recipe if launch else {}
         self._is_base_known = launch is not None  # otherwise, shipped files look like results
         self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
         shipped = self._base if self._was_shipped else {}
@@ -153,7 +163,7 @@ class Delivery:
             source = sources[key]
             try:
                 snapshot = Snapshot(key[:_DIGEST_CHARS], key[_DIGEST_CHARS:])
-                digests, skipped = incoming.add(snapshot, wanted[key])
+                digests, skipped, times = incoming.add(snapshot, wanted[key])
             except FrogError as error:
                 problem = f"Cannot fetch the {self._what} of {source.name}: {error}"
                 if any(earlier.key == source.key for earlier in received_before.values()):
@@ -164,7 +174,15 @@ class Delivery:
                     return {}
                 self._report(f"{problem} {self._advice(self._name)}")
                 continue
-            versions[key] = Version(source.name, source.is_finished, digests)
+            versions[key] = Version(
+                source.name,
+                source.is_finished,
+                digests,
+                source.progress,
+                source.score,
+                source.is_leader,
+                rewritten={path for path, file in self._base.items() if _is_rewritten(file, times.get(path))},
+            )
             if skipped:
                 self._incomplete.add(key)
                 reasons = join_names(f"{path!r} ({why})" for path, why in skipped.items())
@@ -195,6 +213,7 @@ class Delivery:
         record = DeliveryRecord(
             job=self._job.full_name, attempt=self._attempt, created_at=self._job.info.created_at
         )
+        record.recipe = self._recipe
         record.sources = {key: sources[key] for key in versions}
         is_output = self._kind == "output"
         try:
@@ -216,9 +235,27 @@ class Delivery:
             self._records.save_delivery(self._directory, record, self._kind)
 
     def _source(self, machines: list[Machine]) -> OutputSource:
-        finished = [machine for machine in machines if self._job.statuses[machine].state is JobState.FINISHED]
-        machine = (finished or machines)[0]
-        return OutputSource(machine.key, machine.name, bool(finished))
+        """Describe the best of the machines that have one and the same output."""
+        sources = [_describe(machine, self._job) for machine in machines]
+        return max(sources, key=lambda source: (source.is_finished, source.progress, source.is_leader))
+
+
+def _describe(machine: Machine, job: Job) -> OutputSource:
+    status = job.statuses[machine]
+    training, best = status.training, status.best
+    progress = (training.number if training else 0, status.step or 0)
+    if training is not None and not training.is_open:  # the members' own reports of the step can lag
+        progress = training.number, training.step
+    score = None
+    if best is not None and math.isfinite(value := float(best.metrics.get(best.metric, math.nan))):
+        score = value if best.greater_is_better else -value
+    is_finished, is_leader = status.state is JobState.FINISHED, machine.peer in job.leaders
+    return OutputSource(machine.key, machine.name, is_finished, progress, score, is_leader)
+
+
+def _is_rewritten(shipped: Fingerprint, mtime_ns: int | None) -> bool:
+    """Return whether a worker's copy has another time. A coarse file system has rounded it down."""
+    return mtime_ns is not None and not 0 <= shipped.mtime_ns - mtime_ns < COARSE_TICK_NS
 
 
 class _Incoming:
@@ -241,8 +278,10 @@ class _Incoming:
         self._allowed = stat.S_IMODE(root.stat().st_mode)  # what the umask allows
         self._known: dict[tuple[str, str], tuple[dict[str, str], dict[str, str]]] = {}
 
-    def add(self, snapshot: Snapshot, sources: list[Machine]) -> tuple[dict[str, str], dict[str, str]]:
-        """Return the digests of an output's files, and the paths that cannot be stored with the reasons."""
+    def add(
+        self, snapshot: Snapshot, sources: list[Machine]
+    ) -> tuple[dict[str, str], dict[str, str], dict[str, int]]:
+        """Return the digests of an output's files, why some cannot be stored, and the files' times."""
         results = []
 
         def use() -> None:
@@ -250,7 +289,8 @@ class _Incoming:
             key = snapshot.content, str(tree.links)  # machines with equal files differ in their times
             if key not in self._known:
                 self._known[key] = self._write(snapshot, tree)
-            results.append(self._known[key])
+            times = {path: mtime_ns for path, (mtime_ns, _) in tree.attributes.items()}
+            results.append((*self._known[key], times))
 
         if snapshot.attributes:
             self._fetch(snapshot.attributes, sources, lambda: None)

@@ -12,6 +12,7 @@ from frogzmq.remote.names import join_names
 from frogzmq.remote.sealing import InstructionT, open_instruction
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobSpec, JobState, KnownJob, SealedInstruction
+from frogzmq.wire.runs import LoopState, TrainingReport
 
 POLL_INTERVAL_S = 2.0
 MAX_BACKOFF_S = 60.0
@@ -88,13 +89,35 @@ def joinable_jobs(
     return sorted(found, key=lambda pair: -pair[0].created_at)
 
 
+def _reports_of(spec: JobSpec, replies: Replies) -> dict[PeerId, KnownJob]:
+    return {peer: jobs[spec.id] for peer, jobs in replies.items() if peer in spec.workers and spec.id in jobs}
+
+
 def states_of(spec: JobSpec, replies: Replies) -> dict[PeerId, JobState]:
-    """Return what the job's own workers have reported about it."""
-    return {
-        peer: jobs[spec.id].state
-        for peer, jobs in replies.items()
-        if peer in spec.workers and spec.id in jobs
-    }
+    """Return what the job's own workers have reported about it.
+
+    A member that has left its loop early does not finish the job while others train, whatever its exit code.
+    """
+    reports = _reports_of(spec, replies)
+    states = {peer: job.state for peer, job in reports.items()}
+    if JobState.RUNNING in states.values():
+        states |= {
+            peer: JobState.FAILED for peer, job in reports.items() if job.training and job.training.is_open
+        }
+    return states
+
+
+def finished_without(
+    spec: JobSpec, replies: Replies, me: PeerId, own: TrainingReport | None
+) -> PeerId | None:
+    """Return a machine on which the job has finished, if this one's members have missed the team's end."""
+    for peer, job in _reports_of(spec, replies).items():
+        theirs = job.training
+        if theirs is None or theirs.state is not LoopState.ENDED or theirs.leader == me:
+            continue
+        if own is None or own.progress < theirs.progress:
+            return peer
+    return None
 
 
 class SizeMonitor:

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from frogzmq.client.job_metrics import read_metrics
+from frogzmq.client.launches import read_report
 from frogzmq.errors import FrogError
 from frogzmq.files import Disk, describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
@@ -32,6 +33,7 @@ from frogzmq.store import space
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.launch import FilesReply, JobState, JobStatus, Results
+from frogzmq.wire.runs import TrainingReport
 
 logger = logging.getLogger(__name__)
 
@@ -143,6 +145,10 @@ class Job:
         return self.record.fetched if has_results and not self.record.is_superseded else Results.NONE
 
     @property
+    def training(self) -> TrainingReport | None:
+        return self.record.training if self.has_ended else read_report(self.directory)
+
+    @property
     def activity(self) -> object:
         """A value that changes whenever a launcher that follows the job has something new to show."""
         return self.lifecycle.phase, self.lifecycle.unavailable, self._progress, self.workspace.has_files
@@ -184,6 +190,7 @@ class Job:
             error=record.error,
             is_superseded=record.is_superseded,
             awaits_record=record.awaits_record,
+            training=self.training,
         )
 
     def post(self, event: lifecycle.Event) -> None:
@@ -276,6 +283,7 @@ class Job:
         if self.has_ended:
             record.ended_at = time.time()
             record.metrics = read_metrics(self.directory).model_copy(update={"curves": {}})
+            record.training = read_report(self.directory)
             self._context.ask_workers()  # for the next queued job
             reason = record.reason
             if record.outcome is JobState.FAILED and not record.starts:

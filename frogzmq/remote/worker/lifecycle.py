@@ -281,7 +281,7 @@ class Lifecycle:
         return [Effect.TERMINATE] if was_waiting else []
 
     def _on_reports(self, event: Reports, now: float) -> list[Effect]:
-        """Decide whether the job may start. Reports never stop processes, because they are not authorized."""
+        """Decide whether the job may start. A script that runs may have work left, so it is not stopped."""
         if not self._elastic or self.phase not in (Phase.PREPARING, Phase.HELD, Phase.CHECKING):
             return []
         if self.phase is Phase.PREPARING and now < self._launch_window_end:
@@ -352,12 +352,16 @@ class Lifecycle:
     }
 
 
+def finished_elsewhere(name: str) -> str:
+    return f"The job has finished on {name} in the meantime."
+
+
 def _ended_elsewhere(states: Mapping[str, JobState]) -> str:
     """Return why the job is over, or an empty string. One worker can fail or be revoked on its own."""
     is_active = any(not state.is_final for state in states.values())
     for name, state in sorted(states.items()):
         if state is JobState.FINISHED:
-            return f"The job has finished on {name} in the meantime."
+            return finished_elsewhere(name)
     for name, state in sorted(states.items()):
         if state is JobState.STOPPED and not is_active:
             return f"The job has ended on {name} in the meantime."

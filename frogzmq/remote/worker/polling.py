@@ -97,7 +97,11 @@ class Poller:
         """Return how an attempt has ended."""
         record = job.record
         if record.outcome is JobState.FINISHED:
-            return AssignmentStatus.FINISHED
+            leader = record.training.leader if record.training and record.spec.elastic else None
+            if leader in (None, self._worker.peer):
+                return AssignmentStatus.FINISHED
+            # The leader decides. If it fails or is lost, the next attempt can use this one's final state.
+            return AssignmentStatus.INTERRUPTED
         if record.stop is not None or record.has_timed_out:
             return AssignmentStatus.STOPPED
         if record.outcome is JobState.FAILED and not record.is_interrupted:
@@ -188,6 +192,9 @@ class Poller:
         shortage = job.size_monitor.shortage(spec, states, me, names)
         if shortage := shortage or job.size_monitor.overdue(spec, reports, me, names, asked_at):
             job.post(lifecycle.TooFewMachines(shortage))
+        if spec.elastic and (finisher := discovery.finished_without(spec, reports, me, job.training)):
+            reason = lifecycle.finished_elsewhere(names.get(finisher, finisher))
+            job.post(lifecycle.Stop(reason, lifecycle.STOP_GRACE_S))
         named = {names.get(peer, peer): state for peer, state in states.items()}
         job.post(lifecycle.Reports(named, asked_at, is_complete={*reports, me} >= set(spec.workers)))
 

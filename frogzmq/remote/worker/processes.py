@@ -57,6 +57,9 @@ def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
         "nnodes": spec.min_nodes,
         "max_nodes": spec.max_nodes if spec.elastic else None,
         "max_restarts": spec.max_restarts,
+        "choice": spec.choice,
+        "launch_id": spec.job_id,
+        "recipe": spec.recipe,
     }
     if spec.hooks:
         hooks = Hooks.decode(spec.hooks)

@@ -14,6 +14,7 @@ from frogzmq.keys.keys import peer_id_of
 from frogzmq.platform import files
 from frogzmq.types import PeerId
 from frogzmq.wire.launch import JobMetrics, JobSpec, JobState, Results, SealedInstruction
+from frogzmq.wire.runs import TrainingReport
 
 MAX_PAST_JOBS = 8192
 NAME_CHARS = 12  # of a job's id, in the name of its directory
@@ -61,6 +62,7 @@ class JobRecord(BaseModel):
     resumes: str = ""  # the directory's name of the interrupted attempt whose output it starts with
     has_timed_out: bool = False
     is_superseded: bool = False  # by another attempt, whose results its launcher has
+    training: TrainingReport | None = None  # once it has ended
 
     def forget_variables(self) -> None:
         """Remove the values of ``--env``, also from the instruction, which this machine could decrypt."""

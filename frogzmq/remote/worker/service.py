@@ -507,7 +507,9 @@ class Worker:
             is_joinable = can_be_joined(record.spec) and job.lifecycle.outcome is None and job_id not in known
             stop = record.stop if is_joinable or job_id in known else None
             sealed = record.order if is_joinable else None
-            rows.append(launch.KnownJob(id=job_id, state=job.lifecycle.state, launch=sealed, stop=stop))
+            state = job.lifecycle.state
+            training = record.training if state is JobState.FINISHED else None
+            rows.append(launch.KnownJob(id=job_id, state=state, launch=sealed, stop=stop, training=training))
         past = [job_id for job_id in request.known if job_id in self._past and job_id not in self._jobs]
         if past and self._past.save():  # otherwise the job could still start after a crash
             rows[len(known) : len(known)] = [

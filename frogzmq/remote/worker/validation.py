@@ -18,6 +18,7 @@ RESERVED_VARIABLES = frozenset(
         "FROGZMQ_GPU_INDICES",
         "FROGZMQ_HOOKS",
         "FROGZMQ_JOB_OUTPUT",
+        "FROGZMQ_LAUNCH",
         "FROGZMQ_NNODES",
         "FROGZMQ_PLATFORM",
         "FROGZMQ_QUEUED_JOB",

@@ -39,7 +39,7 @@ class Launch:
     """The launch of one ``Team``. Its machines are looked up once, also if its loop is continued."""
 
     def __init__(self, name: TeamName, timeout_s: float) -> None:
-        self._name = name
+        self.name = name
         self._timeout_s = min(STORE_TIMEOUT_S, timeout_s)
         self._meeting: Meeting | None = None
 
@@ -50,7 +50,7 @@ class Launch:
         return self._meeting
 
     def _arrange(self, client: Client, log: LogFunction) -> Meeting:
-        env, name = launcher_environment(), self._name
+        env, name = launcher_environment(), self.name
         store, task = LauncherStore.detect(env), slurm_task(env)
         requests = []
         if task is not None and not is_enrolling(env):

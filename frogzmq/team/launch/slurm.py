@@ -1,4 +1,4 @@
-"""What the tasks of one Slurm job or array share: an invitation in the home directory, and a run's ID."""
+"""What the tasks of one Slurm job or array share: an invitation in the home directory, and a launch ID."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import time
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from frogzmq.config import environment, xdg_dir
 from frogzmq.errors import ConfigError
@@ -15,8 +14,8 @@ from frogzmq.files import describe_os_error, write_atomic
 from frogzmq.keys.enrollment_directory import prepare_directory
 from frogzmq.keys.invitations import make_invitation
 from frogzmq.platform import files
-from frogzmq.runtime.schedulers import SlurmTask, slurm_task
-from frogzmq.team.launch.names import TeamName, command_name, team_name
+from frogzmq.runtime.schedulers import BATCH_STEP, SlurmTask, slurm_task
+from frogzmq.team.launch.names import TeamName, command_name
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.messages.pairing import Enroll
 
@@ -61,28 +60,31 @@ def _remove_unused(parent: Path) -> None:
                 files.remove_tree(directory)
 
 
-class SlurmRun(NamedTuple):
-    """One experiment of a Slurm job or array.
-
-    Attributes:
-        id: Equal in all tasks of the experiment, also after a requeue.
-        spans_array: Whether the tasks of an array share it, so that one may start after the end.
-    """
-
-    id: str
-    spans_array: bool
+def spans_array(name: TeamName) -> bool:
+    """Return whether all tasks of a Slurm array are in this team, so that one may start after the end."""
+    task = slurm_task(environment())
+    return task is not None and bool(task.array) and name.is_chosen
 
 
-def claim_slurm_run(job: object, directory: Path) -> SlurmRun | None:
-    """Identify the run that begins to use ``directory``, or return None outside Slurm.
-
-    ``job`` is the argument of ``Team``. Each call is another run, as for the folds of a cross-validation.
-    """
+def slurm_launch_id(name: TeamName, *more: object) -> str:
+    """Return an ID that all tasks of one experiment share, also after a requeue. Empty outside Slurm."""
     task = slurm_task(environment())
     if task is None:
-        return None
+        return ""
+    digest = name_of(name.text, "" if spans_array(name) else command_name(), *more)
+    return f"slurm-{name.slurm_scope(task)}-{digest[:8]}"
+
+
+def slurm_command_id(name: TeamName, launcher_id: str) -> str:
+    """Tell apart the equal commands of one job, as in ``salloc``. Empty if Slurm may have repeated it."""
+    env = environment()
+    task = slurm_task(env)
+    if task is None or spans_array(name) or env.get("SLURM_RESTART_COUNT", "0") != "0":
+        return ""
+    return launcher_id if task.step == BATCH_STEP else task.step
+
+
+def next_slurm_name(name: TeamName, directory: Path) -> str:
+    """Return a file name for the next training in ``directory``, as for each fold. Empty outside Slurm."""
     _runs_by_directory[directory] += 1
-    name = team_name(job)
-    spans_array = bool(task.array) and name.is_chosen
-    digest = name_of(name.text, "" if spans_array else command_name(), _runs_by_directory[directory])
-    return SlurmRun(f"slurm-{name.slurm_scope(task)}-{digest[:8]}", spans_array)
+    return slurm_launch_id(name, _runs_by_directory[directory])

@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
@@ -48,8 +48,13 @@ _ADVICE = {  # by the last part of a field's name
 _NUMBER = re.compile(r"\d+")
 
 
-def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "") -> Setup:
-    """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest."""
+def make_setup(
+    settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "", **launch: Any
+) -> Setup:
+    """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest.
+
+    ``launch`` has the fields that describe the script's launch.
+    """
     items = [(clip(name, NAME_CHARS), clip(value, NAME_CHARS)) for name, value in settings.items()]
     # These may differ within a run, so a digest must not cover them.
     separate = {name: value for name, value in items if name in OPERATIONAL_SETTINGS or _is_frozen(name)}
@@ -59,7 +64,8 @@ def make_setup(settings: dict[str, str], probe: dict[str, list[float]], seed: in
         rest = items[kept:]
         # The count is part of the name so that the digest is ignored if one torch version has more options.
         digest = {f"{OVERFLOW_PREFIX} {len(rest)} of {len(items)} settings": name_of(rest)} if rest else {}
-        setup = Setup(settings=dict(items[:kept]) | digest | separate, probe=probe, seed=seed, run_id=run_id)
+        listed = dict(items[:kept]) | digest | separate
+        setup = Setup(settings=listed, probe=probe, seed=seed, run_id=run_id, **launch)
         if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
             return setup
         kept //= 2
@@ -181,6 +187,10 @@ def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
     )
 
 
+def have_same_samples(ours: Setup, theirs: Setup) -> bool:
+    return all(_close(values, theirs.probe.get(name, values)) for name, values in ours.probe.items())
+
+
 def _format_fingerprint(values: Sequence[float]) -> str:
     return f"[{', '.join(f'{value:.3g}' for value in values)}]"
 
@@ -288,16 +298,42 @@ class SetupRegistry:
 
         Members that began at step 0 with matching scripts always merge, even from different initial weights.
         A state from a checkpoint merges only with its own run, or with members that have taken no step.
+        A run that began in the members' common launch merges with any of their states.
         """
         found = self._compare(ours.setup, theirs.setup, ())
         if found:
             return Conflict(found, other_run=False)
+        if self._is_one_launch(ours, theirs):
+            return None
+        if self._refuses_earlier_run(ours, theirs) or self._refuses_earlier_run(theirs, ours):
+            return Conflict(["the later one had --new"], other_run=True)
         if not (ours.origin and theirs.origin and (ours.resumed or theirs.resumed)):
             return None
         found = self._compare(ours.run_setup, theirs.run_setup, OPERATIONAL_SETTINGS)
         if ours.origin != theirs.origin:
             found = [*found, "the initial weights or optimizer state differ"]
         return Conflict(found, other_run=True) if found else None
+
+    def _run_of(self, member: Experiment) -> Setup:
+        """Return the setup with which a member's run began. Before the first step, that is its script's."""
+        return self._setups[member.run_setup if member.origin and member.run_setup else member.setup]
+
+    def _is_one_launch(self, ours: Experiment, theirs: Experiment) -> bool:
+        """Return whether both runs began in one training of a launch, or one began in the current one."""
+        began_in = [self._run_of(member).training_id for member in (ours, theirs) if member.run_setup]
+        current = self._setups[ours.setup].training_id
+        if current and current == self._setups[theirs.setup].training_id and current in began_in:
+            return True
+        return len(began_in) == 2 and began_in[0] == began_in[1] != ""
+
+    def _refuses_earlier_run(self, member: Experiment, other: Experiment) -> bool:
+        """Return whether ``member`` has begun with ``--new``, and ``other`` has the state of another run."""
+        own, theirs = self._run_of(member), self._run_of(other)
+        if not (own.is_new or self._setups[member.setup].is_new) or not other.origin:
+            return False
+        # Without `--on`, each machine has its own launch, and they may not have met before their first step.
+        have_begun_together = theirs.is_new and not (member.resumed or other.resumed)
+        return own.run_id != theirs.run_id and not have_begun_together
 
     def _compare(self, ours: str, theirs: str, ignored: tuple[str, ...]) -> list[str]:
         if ours == theirs or not (ours and theirs):  # a format-1 checkpoint has no setup

@@ -7,6 +7,7 @@ from support.stores import read_tree, write_tree
 from support.virtual_workers import Launcher, World
 
 from frogzmq.errors import ConfigError
+from frogzmq.remote.worker.processes import launcher_arguments
 from frogzmq.remote.worker.queue import driver
 from frogzmq.remote.worker.queue.keeper import CATCH_UP_S
 from frogzmq.remote.worker.settings import SettingsFile
@@ -163,24 +164,19 @@ def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_
     assert b.status(b.processes.spec).step == (7 if is_interrupted else None)
 
 
-def test_a_trainer_resumes_from_the_checkpoint_of_the_interrupted_attempt(world, monkeypatch):
-    from frogzmq.integrations.run_directory import RunDirectory
-
-    def run_directory():
-        monkeypatch.setenv("FROGZMQ_WORKER_JOB", str(a.processes.root.parent))
-        monkeypatch.setenv("FROGZMQ_RESTARTED", str(int(a.processes.is_restart)))
-        (a.processes.root / "out/_team").mkdir(parents=True, exist_ok=True)
-        return RunDirectory(str(a.processes.root.resolve() / "out"))
+def test_all_attempts_of_a_job_are_one_launch(world):
+    def launch_id():
+        return json.loads(launcher_arguments(a.processes.spec, 1)[0])["launch_id"]
 
     a, _, _ = world.workers
     enqueue(world, a, [a], retries=1, elastic=False)
     poll(a, times=3)
-    assert not run_directory().was_paused()
-    run_directory().open_checkpoint(resume=False)
+    first_attempt, first_launch = a.processes.spec.id, launch_id()
     a.restart()
     world.clock.now += CATCH_UP_S
     poll(a, times=5)
-    assert run_directory().was_paused()
+    assert a.processes.spec.id != first_attempt
+    assert launch_id() == first_launch
 
 
 def test_only_the_launcher_releases_a_queued_jobs_other_files(world):

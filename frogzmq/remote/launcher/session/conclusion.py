@@ -106,6 +106,9 @@ class Conclusion:
             code = EXIT_ERROR if self._incomplete else sweep_exit_code(outcomes)
         else:
             code = outcomes[0].exit_code
+        for job in jobs:
+            for text in summary.closing_warnings(job):
+                self._display.say(text)
         require_same_protocol("Some output or results may be missing.", jobs, self._incomplete.values())
         if code and self._was_followed:
             return code

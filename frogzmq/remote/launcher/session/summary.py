@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from frogzmq.client.launches import combine_reports
+from frogzmq.client.recipes import describe_changes
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Sweep
@@ -13,6 +15,7 @@ from frogzmq.remote.names import join_names, quote, quote_job
 from frogzmq.text import format_duration, list_some
 from frogzmq.wire.launch import JobState, JobStatus, Results, exit_text
 from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
+from frogzmq.wire.runs import LoopState
 
 
 def describe(status: JobStatus) -> str:
@@ -79,6 +82,28 @@ def _describe_end(job: Job, machine: Machine) -> str:
         return f"unknown      Its last state was: {describe(status)} {absence}".rstrip()
     code = "no exit code" if status.exit_code is None else f"exit code {status.exit_code}"
     return f"{status.state:<11}  {code:<13}  {_detail_of(status)}".rstrip()
+
+
+def closing_warnings(job: Job) -> list[str]:
+    """Return the reasons why a job's results may not be what the user has launched."""
+    warnings = []
+    names = {machine.peer: machine.name for machine in (*job.absent, *job.last_seen)}
+    has_finished = any(status.state is JobState.FINISHED for status in job.known.values())
+    statuses = {machine.peer: status for machine, status in job.known.items()}
+    states = [statuses[peer].state for peer in job.leaders if peer in statuses]
+    if job.leaders and has_finished and JobState.FINISHED not in states:
+        leaders = join_names(sorted(names.get(peer, peer) for peer in job.leaders))
+        problem = "has not finished" if states else "cannot be reached"
+        warnings.append(
+            f"{leaders} led the team when its training ended, but {problem}. Files that only the leader "
+            "writes, such as the model, may be missing, damaged or from an earlier run."
+        )
+    report = combine_reports(status.training for status in job.last_seen.values() if status.training)
+    if report is not None and report.changed:
+        has_trained = report.has_trained or report.state is not LoopState.ENDED
+        warnings.append(describe_changes(report.changed, has_trained=has_trained))
+    line = f"Line {job.info.sweep.line}: " if job.info.sweep else ""
+    return [f"warning: {line}{text}" for text in warnings]
 
 
 def summarize_sweep(sweep: Sweep, *, is_own: bool, was_followed: bool) -> list[str]:

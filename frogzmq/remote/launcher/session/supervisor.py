@@ -169,13 +169,14 @@ class Supervisor:
     # ---------------------------------------------------------------------- decisions
     def _supervise_elastic(self, now: float) -> None:
         remaining, paused = self._job.unended, self._machines_in(JobState.PAUSED)
-        if self._machines_in(JobState.FINISHED):
+        if self._job.has_reached_end:
             self._decided_at = min(self._decided_at, now)
             is_late = now >= self._launched_at + LAUNCH_WINDOW_S
             idle = self._machines_in(JobState.PAUSED, JobState.PREPARING) if is_late else paused
             self._stop(idle, "the job has finished", now)
             if now >= self._decided_at + FINISH_GRACE_S:
-                self._stop(remaining, f"the job finished elsewhere {FINISH_GRACE_S / 60:g} minutes ago", now)
+                others = [machine for machine in remaining if machine.peer not in self._job.leaders]
+                self._stop(others, f"the job finished elsewhere {FINISH_GRACE_S / 60:g} minutes ago", now)
         elif self._machines_in(JobState.FAILED) and all(
             machine in paused and machine in self._states and not has_started(self._job.last_seen[machine])
             for machine in remaining
@@ -227,7 +228,8 @@ class Supervisor:
         job, awaited = self._job, self.awaited
         if not awaited and (job.last_seen or job.has_ended or job.declined):
             return True
-        if now >= stop_deadline:
+        has_leader = any(machine.peer in job.leaders for machine in awaited if machine in job.statuses)
+        if now >= stop_deadline and (self._is_stopping or not has_leader):  # it may be uploading the model
             if awaited and not self.is_done:
                 self._notice(f"The job has not stopped in time on {_names(awaited)}.")
             return True

@@ -9,6 +9,7 @@ from frogzmq.config import as_range
 from frogzmq.programs.hooks import Hooks
 from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.placement import Demand
+from frogzmq.wire.runs import RunChoice
 
 ALL = "all"
 
@@ -32,6 +33,7 @@ class LaunchOptions(NamedTuple):
     retries: int = 0
     time_limit_s: float | None = None
     gpu_memory_bytes: int | None = None
+    choice: RunChoice = RunChoice.DEFAULT
 
     def demand(self, contents: Contents) -> Demand:
         """Return the machines that the job needs. Without ``--nnodes``, a queued job gets one."""
@@ -46,6 +48,9 @@ class LaunchOptions(NamedTuple):
             return bool(contents.elastic_api)
         # `--nnodes N` makes a direct job fixed. A queued team stays elastic, so that it survives a pause.
         return ":" in self.nnodes or (self.is_queued and bool(contents.elastic_api))
+
+    def has_team(self, contents: Contents) -> bool:
+        return self.hooks.mode == "team" if self.hooks else bool(contents.elastic_api)
 
     @property
     def is_queued(self) -> bool:

@@ -24,11 +24,14 @@ from frogzmq.remote.launcher.contents import (
     output_directory,
 )
 from frogzmq.remote.launcher.display import Display
-from frogzmq.remote.launcher.fetching import fetch_previous_results, latest_jobs, warn_about_unfetched
-from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.fetching import (
+    fetch_previous_results,
+    leave_deleted_results,
+    warn_about_unfetched,
+)
 from frogzmq.remote.launcher.listing import launch_name, list_jobs
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.provenance import record_outputs
+from frogzmq.remote.launcher.provenance import describe_inputs, record_outputs
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
 from frogzmq.remote.launcher.shipping import Shipment, add_contents
@@ -75,7 +78,10 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
             root = Path.cwd().resolve()
             output = output_directory(root, command.output)
             if awaited := records.awaited(root / output):
-                fetch_previous_results(connect(), awaited, output, display)
+                if records.was_deleted(awaited.id, awaited.job):
+                    leave_deleted_results(records, awaited, output, display)
+                else:
+                    fetch_previous_results(connect(), awaited, output, display)
                 awaited_id = awaited.id
 
         here = LocalContext(Path.cwd(), environment(), store, records.result_directories())
@@ -95,10 +101,11 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         if not plan:  # a plan has dealt with the earlier jobs of its lines
             warn_about_unfetched(cluster, start.answers, contents, awaited_id, display)
             Recorder(cluster, display.say).record(list_jobs(start.answers))  # before this job displaces one
-        earlier = list_jobs(start.answers, cluster.history.runs()) if contents.output_files else []
-        _warn(draft, contents, options, latest_jobs(records, earlier, contents.root, [draft.output]), display)
-        record_outputs(records, contents, specs, earlier, display.say)
+        _warn(draft, contents, options, display)
         shipment = add_contents(store, contents, stack, display.progress)
+        recipe = describe_inputs(contents, shipment, options.sweep)
+        specs = [spec.model_copy(update={"recipe": recipe}) for spec in specs]
+        record_outputs(records, contents, specs, display.say, has_team=options.has_team(contents))
         specs = _complete(cluster, store, specs, shipment, contents, start)
         code = start.run(specs, shipment.size, display)
         cluster.history.prune()
@@ -137,6 +144,7 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions)
         time_limit_s=options.time_limit_s,
         keeps_log=True,
         hooks=options.hooks.encode() if options.hooks else "",
+        choice=options.choice,
     )
     check_spec(spec)
     return spec
@@ -150,16 +158,7 @@ def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
             raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
 
 
-def _warn(
-    spec: JobSpec, contents: Contents, options: LaunchOptions, latest: dict[str, Job], display: Display
-) -> None:
-    """Warn about the job. ``latest`` has the previous job of its output directory, if there is one."""
-    earlier = latest.get(spec.output)
-    if earlier and contents.output_files.get(spec.output) and earlier.info.arguments != spec.arguments:
-        display.say(
-            f"warning: {spec.output} is shipped with the results of job {earlier.full_name}, which had other "
-            "arguments. The script may resume from them. Give each experiment its own --output."
-        )
+def _warn(spec: JobSpec, contents: Contents, options: LaunchOptions, display: Display) -> None:
     if options.max_restarts and not spec.elastic:
         display.say("warning: --max-restarts has no effect, because only elastic jobs restart members.")
     if contents.ignored:

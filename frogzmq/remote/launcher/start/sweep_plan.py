@@ -106,9 +106,10 @@ class SweepPlan:
             is_same = self._text[number] == self._before.get(number)
         else:
             is_same = job.info.arguments == line.arguments
+        was_deleted = cluster.records.was_deleted(job.job_id, job.full_name)
         if job.has_ended and job.results is Results.UNFETCHED:
-            _fetch_first(cluster, job, display, is_wanted=is_same or not is_rerun)
-        is_awaited = job.results is Results.UNFETCHED and not is_rerun
+            _fetch_first(cluster, job, display, is_wanted=(is_same or not is_rerun) and not was_deleted)
+        is_awaited = job.results is Results.UNFETCHED and not is_rerun and not was_deleted
         is_active = job.is_active and job.id not in self._replaced
         return is_active or (not is_same and (is_awaited or any((self._root / line.output).glob("*"))))
 

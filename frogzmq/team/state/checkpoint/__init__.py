@@ -93,6 +93,8 @@ class Checkpoint:
         ```
     """
 
+    _is_decided = False  # whether an integration has already chosen between a new run and a resume
+
     def __init__(
         self, folder: str | os.PathLike[str], *, steps: int | None = None, seconds: float | None = None
     ) -> None:

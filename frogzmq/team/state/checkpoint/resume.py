@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Protocol
 
+from frogzmq.client.launches import LaunchInfo
 from frogzmq.config import path_for_user
 from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.team.protocol.events import Log
 from frogzmq.team.schedule import name_of
-from frogzmq.team.setup.fields import config_changes
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.stops import is_stop_lifted
+from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
+from frogzmq.team.state.checkpoint.stops import forget_stops, is_stop_lifted
 from frogzmq.team.state.content import describe
-from frogzmq.wire.team import Position, Setup
+from frogzmq.wire.runs import RunChoice
+from frogzmq.wire.team import Position, Setup, StateManifest
 
 
 class ReplicatedState(Protocol):
@@ -62,22 +66,39 @@ def _check_data(position: Position, data: str, source: str) -> None:
     if position.data != data:
         raise ConfigError(
             f"Cannot resume from {source}: it was trained on {position.data}, but this run uses {data}. Use "
-            "the same data, or start a new run with a different checkpoint directory."
+            "the same data, or start a new run with a different checkpoint directory or `frogzmq run --new`."
         )
 
 
-def _config_warnings(script: Setup, initial: Setup | None, source: str) -> list[str]:
-    """Compare the script's ``config`` with the one that the run began with. Format 1 does not record it."""
-    changes = config_changes(script.settings, initial.settings) if initial else {}
-    if not changes:
+def read_saved_run(directory: Path) -> SavedRun | None:
+    """Describe the newest checkpoint in a directory. One that is damaged has an empty record."""
+    files = CheckpointFiles(directory)
+    if not files.has_checkpoints():
+        return None
+    saved = files.saved()
+    return SavedRun.at(saved[0].manifest.position if saved else Position())
+
+
+def apply_new_option(launch: LaunchInfo, directory: Path) -> list[Log]:
+    """Set aside the run in a directory that the script has named, which it otherwise always resumes."""
+    saved = read_saved_run(directory) if launch.choice is RunChoice.NEW else None
+    if saved is None or decide(launch, Default.RESUME, saved).action is not Action.BEGIN:
         return []
-    listed = "; ".join(
-        f"{name} is {new} in the script, but was {old}" for name, (new, old) in changes.items()
+
+    def is_kept(manifest: StateManifest) -> bool:
+        """Keep an initial state, and a checkpoint that another member has just saved."""
+        position = manifest.position
+        return not position.data or launch.includes(SavedRun.at(position).record.launch)
+
+    renamed = CheckpointFiles(directory).supersede_all(is_kept)
+    if not renamed:
+        return []
+    forget_stops(directory)
+    text = (
+        "Starting a new run, because of --new. The earlier checkpoint is now named "
+        f"{path_for_user(renamed[-1])}, and is deleted when the new run reaches that step."
     )
-    return [
-        f"The config has changed since the run of {source} began: {listed}. That run continues with the "
-        "script's config. To start a new run instead, use a different checkpoint directory."
-    ]
+    return [Log(text)]
 
 
 def find_start(
@@ -114,7 +135,7 @@ def find_start(
         messages = [Log(text) for text in state.resume(restore_keys(content.value, state.read()), source)]
         return Start(_initial_position(state, setup, initial), imported=True, messages=messages)
     _check_data(content.position, data, source)
-    warnings = state.resume(content.value, source) + _config_warnings(setup, content.position.setup, source)
+    warnings = state.resume(content.value, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})
     messages = [Log(f"Loaded the checkpoint for step {position.step}.", routine=True), *map(Log, warnings)]
     if is_stop_lifted(checkpoint.folder, position.step):

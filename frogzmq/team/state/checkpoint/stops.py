@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from frogzmq.platform import files
 from frogzmq.store.checkpoints import CheckpointFiles
 
 
@@ -22,6 +23,13 @@ def lift_stop(folder: Path) -> None:
 def keep_stop(folder: Path, step: int) -> None:
     """Exempt a stop from ``lift_stop``, because the script itself has called ``Team.stop``."""
     _mark(folder / f"stop-{step}.kept")
+
+
+def forget_stops(folder: Path) -> None:
+    """Delete the decisions about an earlier run, because a new one may stop at the same step."""
+    for path in [*folder.glob("stop-*.lifted"), *folder.glob("stop-*.kept")]:
+        with suppress(OSError):
+            files.remove(path)
 
 
 def is_stop_lifted(folder: Path, step: int) -> bool:

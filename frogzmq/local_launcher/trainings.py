@@ -1,0 +1,64 @@
+"""Tells a launcher's processes about their launch, and acts on what they report about their trainings."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq.client.launches import (
+    LaunchInfo,
+    combine_reports,
+    journal_path,
+    read_journal,
+    read_journals,
+)
+from frogzmq.client.recipes import describe_changes
+from frogzmq.config import LAUNCH_VARIABLE
+from frogzmq.errors import FrogError
+from frogzmq.local_launcher.output import print_status
+from frogzmq.platform import files
+from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.wire.runs import LoopState, RunChoice
+
+
+class Trainings:
+    """The trainings of this machine's processes, whose journals are in ``directory``."""
+
+    def __init__(self, launch: LaunchInfo, directory: Path) -> None:
+        self._launch = launch
+        self._directory = directory
+
+    def start(self, local_rank: int) -> dict[str, str]:
+        """Return the variables for a process that is about to start, and that counts its trainings anew."""
+        path = journal_path(self._directory, local_rank)
+        with suppress(OSError):
+            files.remove(path)
+        return {
+            LAUNCH_VARIABLE: self._launch.model_copy(update={"journal": os.fspath(path)}).model_dump_json()
+        }
+
+    def has_led(self, local_rank: int) -> bool:
+        """Return whether this process led the team when the machine's last loop ended."""
+        entries = read_journal(journal_path(self._directory, local_rank))
+        last_number = max((entry.report.number for entry in read_journals(self._directory)), default=0)
+        return any(entry.is_leader and entry.report.number == last_number for entry in entries)
+
+    def conclude(self, exit_code: int, *, for_worker: bool) -> None:
+        """Record that a program under ``--team`` has ended well, and print the launch's last warning."""
+        entries = read_journals(self._directory)
+        report = combine_reports(entry.report for entry in entries)
+        if report is None:
+            if not exit_code and self._launch.choice is not RunChoice.DEFAULT:
+                print_status(f"warning: --{self._launch.choice} had no effect, because no Team has trained.")
+            return
+        if not exit_code and report.state is LoopState.ENDED and self._launch.command:
+            for directory in {entry.checkpoint for entry in entries if entry.checkpoint}:
+                try:
+                    CheckpointFiles(Path(directory)).mark_finished()
+                except FrogError as error:
+                    print_status(
+                        f"warning: This command will resume this run, although it has ended. {error}"
+                    )
+        if report.changed and not for_worker:  # otherwise the launching machine has the last line
+            print_status(f"warning: {describe_changes(report.changed, has_trained=report.has_trained)}")

@@ -1,0 +1,89 @@
+"""Decides between a new run and a resume, for every front end. This module does no I/O."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from frogzmq.client.launches import LaunchInfo
+from frogzmq.wire.runs import CheckpointRecord, RunChoice
+from frogzmq.wire.team import Position
+
+
+class Default(Enum):
+    """What a front end does with the checkpoint of another launch."""
+
+    RESUME = auto()  # `checkpoint=`, or `resume_from_checkpoint`
+    NEW = auto()  # a Trainer's plain `train()`
+    SAME_COMMAND = auto()  # `--team` resumes an unfinished run of the same command
+
+
+class Action(Enum):
+    CONTINUE = auto()  # from the checkpoint, if there is one
+    BEGIN = auto()  # a new run, after setting aside the checkpoint, if there is one
+    RESTORE = auto()  # continue from the checkpoint that was set aside
+
+
+class Reason(Enum):
+    SAME_LAUNCH = auto()
+    OPTION = auto()  # `--new` or `--resume`
+    DEFAULT = auto()
+    SAME_COMMAND = auto()
+    OTHER_COMMAND = auto()
+    FINISHED = auto()
+
+
+class Decision(NamedTuple):
+    action: Action
+    reason: Reason
+
+
+class SavedRun(NamedTuple):
+    """The newest checkpoint of a directory. ``began_in`` is the ``training_id`` with which its run began."""
+
+    step: int
+    record: CheckpointRecord
+    began_in: str = ""
+
+    @classmethod
+    def at(cls, position: Position) -> SavedRun:
+        began_in = position.setup.training_id if position.setup else ""
+        return cls(position.step, position.record or CheckpointRecord(), began_in)
+
+    def is_from(self, launch: LaunchInfo) -> bool:
+        """Return whether this same training of ``launch`` has begun or saved the run, before a restart."""
+        first_launch, _, first_number = self.began_in.partition("/")
+        has_begun = launch.includes(first_launch) and first_number == str(launch.number)
+        return has_begun or (launch.includes(self.record.launch) and self.record.number == launch.number)
+
+    def has_command_of(self, launch: LaunchInfo) -> bool:
+        return self.record.command == launch.command
+
+
+def decide(
+    launch: LaunchInfo, default: Default, current: SavedRun | None, previous: SavedRun | None = None
+) -> Decision:
+    """Decide what a training does with its ``current`` checkpoint, and the ``previous`` one beside it."""
+    if current is not None and current.is_from(launch):
+        return Decision(Action.CONTINUE, Reason.SAME_LAUNCH)
+    has_used_option = current is not None and launch.includes(current.record.launch)
+    if launch.choice is RunChoice.NEW and not has_used_option:
+        return Decision(Action.BEGIN, Reason.OPTION)
+    if launch.choice is RunChoice.RESUME and not has_used_option:
+        action = Action.RESTORE if current is None and previous is not None else Action.CONTINUE
+        return Decision(action, Reason.OPTION)
+    if default is Default.SAME_COMMAND:
+        return _decide_by_command(launch, current, previous)
+    return Decision(Action.CONTINUE if default is Default.RESUME else Action.BEGIN, Reason.DEFAULT)
+
+
+def _decide_by_command(launch: LaunchInfo, current: SavedRun | None, previous: SavedRun | None) -> Decision:
+    if current is not None and current.has_command_of(launch):  # it has replaced the previous run on purpose
+        if current.record.is_finished:
+            return Decision(Action.BEGIN, Reason.FINISHED)
+        return Decision(Action.CONTINUE, Reason.SAME_COMMAND)
+    if previous is not None and previous.has_command_of(launch) and not previous.record.is_finished:
+        return Decision(Action.RESTORE, Reason.SAME_COMMAND)
+    if current is None:
+        return Decision(Action.BEGIN, Reason.DEFAULT)
+    return Decision(Action.BEGIN, Reason.FINISHED if current.record.is_finished else Reason.OTHER_COMMAND)
