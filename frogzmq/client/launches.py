@@ -12,10 +12,11 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from frogzmq.client.recipes import describe_changes
 from frogzmq.config import LAUNCH_VARIABLE, environment
 from frogzmq.errors import ConfigError
 from frogzmq.wire import limits
-from frogzmq.wire.runs import RunChoice, TrainingReport
+from frogzmq.wire.runs import LoopState, RunChoice, TrainingReport
 
 _JOURNAL_NAME = "trainings-{}.jsonl"
 
@@ -102,3 +103,11 @@ def combine_reports(reports: Iterable[TrainingReport]) -> TrainingReport | None:
     has_trained = any(report.has_trained for report in warned or ordered)
     changes = {"changed": changed[: limits.RECIPE_CHANGES], "has_trained": has_trained}
     return ordered[-1].model_copy(update=changes)
+
+
+def last_warning(report: TrainingReport | None) -> str:
+    """Return what a launcher says at the end about a changed recipe, or an empty string."""
+    if report is None or not report.changed:
+        return ""
+    was_complete = report.state is LoopState.ENDED and not report.has_trained
+    return describe_changes(report.changed, has_trained=not was_complete)

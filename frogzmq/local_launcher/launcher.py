@@ -106,7 +106,9 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
         if spec.for_worker:
             journals = environment()[WORKER_JOB_VARIABLE]
         else:
-            journals = stack.enter_context(TemporaryDirectory(prefix="frogzmq-", ignore_cleanup_errors=True))
+            journals = stack.enter_context(
+                TemporaryDirectory(prefix="frogzmq-run-", ignore_cleanup_errors=True)
+            )
         trainings = Trainings(describe_launch(spec), Path(journals))
         exit_code = _run(replace(spec, command=command), trainings, runtime)
         trainings.conclude(exit_code, for_worker=spec.for_worker)

@@ -10,10 +10,10 @@ from frogzmq.client.launches import (
     LaunchInfo,
     combine_reports,
     journal_path,
+    last_warning,
     read_journal,
     read_journals,
 )
-from frogzmq.client.recipes import describe_changes
 from frogzmq.config import LAUNCH_VARIABLE
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.output import print_status
@@ -60,5 +60,5 @@ class Trainings:
                     print_status(
                         f"warning: This command will resume this run, although it has ended. {error}"
                     )
-        if report.changed and not for_worker:  # otherwise the launching machine has the last line
-            print_status(f"warning: {describe_changes(report.changed, has_trained=report.has_trained)}")
+        if not for_worker and (warning := last_warning(report)):  # otherwise the launching machine does that
+            print_status(f"warning: {warning}")

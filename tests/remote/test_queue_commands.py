@@ -301,6 +301,8 @@ def test_a_line_resumes_only_from_the_results_of_the_same_arguments(site):
     models = [Path(f"runs/{number}/model").read_text() for number in (1, 2, 3)]
     assert models == ["a" + data, ("b" + data) * 2, "c" + data]
     assert [job["line"] for job in site.jobs(name)] == [1, 2, 3]
+    Path("rates.txt").write_text("--rate other\n")
+    assert "--new had no effect, because no Team has trained" in site.run("--new", *SWEEP)
 
 
 def test_a_corrected_line_starts_without_its_unfetched_results(site):

@@ -142,12 +142,13 @@ def _merge_checkpoint(
 
     def rank(version: Version) -> tuple[object, ...]:
         # If the leader has failed after the loop, only its checkpoint says that the run is unfinished.
-        has_failed_as_leader = version.is_leader and not version.is_finished
+        has_failed_as_leader = version.is_leader and not has_leader_finished
         has_ended = version.is_finished or version.is_leader
         is_fetched = description(version.files) == stored
         return has_ended, last_step(version), has_failed_as_leader, version.rank(is_fetched=is_fetched)
 
     shipped, stored = description(base), description({path: file.digest for path, file in local.items()})
+    has_leader_finished = any(version.is_leader and version.is_finished for version in ranked)
     changed = list(filter(has_changed, ranked))
     holders = [version for version in changed or ranked if last_step(version) >= 0]
     if not changed and (stored or not holders):

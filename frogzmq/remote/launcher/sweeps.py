@@ -95,7 +95,8 @@ def refuse_other_runs(conflicts: Mapping[int, Job]) -> None:
             problem = f"which has not ended. {job.stop_advice} Or"
         else:
             problem = (
-                "which had other arguments. The script could resume that run. Move the directory away, or"
+                "which had other arguments. The script could resume that run. If it has a team, pass --new "
+                "or --resume. Otherwise move the directory away, or"
             )
         others = list_some([other for other in conflicts if other != number])
         also = f" The same applies to these lines: {others}." if others else ""

@@ -59,8 +59,10 @@ class Training:
 
     def begin(self, position: Position) -> Position:
         """Take over the run at ``position``. Return it with the record that joining members get."""
-        record = position.record
-        if record is None and position.resumed:  # an earlier release or a framework has saved it
+        record = position.record if position.step else None
+        if (
+            record is None and position.step and position.resumed
+        ):  # an earlier release or a framework has saved it
             record = CheckpointRecord(first_step=position.step, recipe=self.launch.recipe)
         elif record is not None and not self.launch.includes(record.launch):
             record = record.model_copy(update={"first_step": position.step})

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from frogzmq.client.launches import combine_reports
-from frogzmq.client.recipes import describe_changes
+from collections.abc import Collection
+
+from frogzmq.client.launches import combine_reports, last_warning
 from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import Sweep
@@ -15,7 +16,6 @@ from frogzmq.remote.names import join_names, quote, quote_job
 from frogzmq.text import format_duration, list_some
 from frogzmq.wire.launch import JobState, JobStatus, Results, exit_text
 from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
-from frogzmq.wire.runs import LoopState
 
 
 def describe(status: JobStatus) -> str:
@@ -84,26 +84,37 @@ def _describe_end(job: Job, machine: Machine) -> str:
     return f"{status.state:<11}  {code:<13}  {_detail_of(status)}".rstrip()
 
 
-def closing_warnings(job: Job) -> list[str]:
-    """Return the reasons why a job's results may not be what the user has launched."""
+def closing_warnings(job: Job, silent: Collection[Machine] = ()) -> list[str]:
+    """Return why a job's results may not be what was launched. ``silent`` machines may have run it."""
     warnings = []
-    names = {machine.peer: machine.name for machine in (*job.absent, *job.last_seen)}
-    has_finished = any(status.state is JobState.FINISHED for status in job.known.values())
-    statuses = {machine.peer: status for machine, status in job.known.items()}
-    states = [statuses[peer].state for peer in job.leaders if peer in statuses]
-    if job.leaders and has_finished and JobState.FINISHED not in states:
-        leaders = join_names(sorted(names.get(peer, peer) for peer in job.leaders))
-        problem = "has not finished" if states else "cannot be reached"
+    if problem := _leader_problem(job, silent):
         warnings.append(
-            f"{leaders} led the team when its training ended, but {problem}. Files that only the leader "
-            "writes, such as the model, may be missing, damaged or from an earlier run."
+            f"{problem}. Files that only the leader writes, such as the model, may be missing, damaged or "
+            "from an earlier run."
         )
     report = combine_reports(status.training for status in job.last_seen.values() if status.training)
-    if report is not None and report.changed:
-        has_trained = report.has_trained or report.state is not LoopState.ENDED
-        warnings.append(describe_changes(report.changed, has_trained=has_trained))
+    if changes := last_warning(report):
+        warnings.append(changes)
     line = f"Line {job.info.sweep.line}: " if job.info.sweep else ""
     return [f"warning: {line}{text}" for text in warnings]
+
+
+def _leader_problem(job: Job, silent: Collection[Machine]) -> str:
+    """Say why the leader may not have run the end of the script, although another member has."""
+    finished = {machine: status for machine, status in job.known.items() if status.state is JobState.FINISHED}
+    if not finished or any(machine.peer in job.leaders for machine in finished):
+        return ""
+    if job.leaders:
+        leaders = {machine for machine in (*job.absent, *job.last_seen) if machine.peer in job.leaders}
+        problem = "has not finished" if leaders & job.known.keys() else "cannot be reached"
+        names = join_names(sorted(machine.name for machine in leaders)) or "Another machine"
+        return f"{names} led the team when its training ended, but {problem}"
+    has_left_early = all(status.training and status.training.is_open for status in finished.values())
+    members = {machine for machine, status in job.last_seen.items() if status.training}
+    others = [machine.name for machine in {*members, *silent, *job.unended} - finished.keys()]
+    if has_left_early and others:
+        return f"No member has reached the end of its loop, and {join_names(sorted(others))} has not finished"
+    return ""
 
 
 def summarize_sweep(sweep: Sweep, *, is_own: bool, was_followed: bool) -> list[str]:

@@ -30,6 +30,7 @@ from frogzmq.remote.names import quote_job
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.text import list_some
 from frogzmq.wire.launch import JobSpec, JobState, Results, SweepLine
+from frogzmq.wire.runs import RunChoice
 
 SWEEP_NAME_CHARS = NAME_CHARS - 8  # A job's name also has its line's number.
 
@@ -46,6 +47,7 @@ class SweepPlan:
         assert options.sweep is not None
         self._command = command
         self._rerun = options.rerun
+        self._choice = options.choice
         self._file = options.sweep
         self._root = Path.cwd().resolve()
         self._warnings: list[str] = []
@@ -111,7 +113,8 @@ class SweepPlan:
             _fetch_first(cluster, job, display, is_wanted=(is_same or not is_rerun) and not was_deleted)
         is_awaited = job.results is Results.UNFETCHED and not is_rerun and not was_deleted
         is_active = job.is_active and job.id not in self._replaced
-        return is_active or (not is_same and (is_awaited or any((self._root / line.output).glob("*"))))
+        has_results = is_awaited or any((self._root / line.output).glob("*"))
+        return is_active or (has_results and not is_same and self._choice is RunChoice.DEFAULT)
 
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: Display) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
