@@ -242,10 +242,11 @@ class RunDirectory:
             f"Starting a new run, because {why}. The earlier checkpoint, of step {earlier.step}, is now "
             f"named {previous.name}.{deleted}"
         )
-        if earlier.record.is_finished:
-            logger.warning("%s", text)
-        else:
-            logger.warning("Warning: %s To continue that run instead, %s.", text, self._resume_advice())
+        if reason is Reason.OTHER_COMMAND:
+            text += " Its own command continues that run."
+        if not earlier.record.is_finished:
+            text += f" To continue it with this command instead, {self._resume_advice()}."
+        logger.warning("%s%s", "" if reason in (Reason.OPTION, Reason.FINISHED) else "Warning: ", text)
 
     def _resume_advice(self) -> str:
         path, previous = path_for_user(self._checkpoint_path), self._previous_path

@@ -12,7 +12,8 @@ from support.loops import Flags
 from support.members import note, wait_for_members
 from support.tiny_llama import make_trainer, outcome
 
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.client.launches import LaunchInfo
+from frogzmq.config import LAUNCH_VARIABLE, RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
 
 pytestmark = [
     pytest.mark.integration,
@@ -115,8 +116,10 @@ def test_a_late_task_does_not_continue_but_another_array_does(members, tmp_path)
 
 
 def test_a_workers_restart_does_not_continue(members, tmp_path):
-    env = {WORKER_JOB_VARIABLE: str(tmp_path)}
+    launch = LaunchInfo(id="job", journal=str(tmp_path / "journal"))
+    env = {WORKER_JOB_VARIABLE: str(tmp_path), LAUNCH_VARIABLE: launch.model_dump_json()}
     assert run(members, train, tmp_path, [True], env=env).notes == [1, 2]
+    (tmp_path / "journal").unlink()  # as at each start of the job
     assert run(members, train, tmp_path, [True], env=env | {RESTARTED_VARIABLE: "1"}).notes == []
 
 

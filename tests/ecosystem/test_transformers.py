@@ -259,7 +259,7 @@ def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, 
     (fresh,) = members.start(partial(train_member, tmp_path / "a", **arguments | {"max_steps": 2}))
     members.finish()
     assert list(steps_of(fresh)) == [1, 2]
-    assert "which is now named _team.previous" in fresh.log
+    assert "is now named _team.previous" in fresh.log
 
 
 @pytest.mark.soak
@@ -457,6 +457,8 @@ def run_example(directory):
     """Run the example on a tiny model, resume it with more steps, and restart it as a worker does."""
     import runpy
 
+    from frogzmq.team.launch import training
+
     make_trainer(directory).model.save_pretrained(directory / "model")
     make_tokenizer().save_pretrained(directory / "model")
     paragraphs = [" ".join(f"w{token:02}" for token in row["input_ids"]) for row in make_samples(40, 0)]
@@ -468,6 +470,8 @@ def run_example(directory):
         arguments = options.split()
         if options == "--steps 1":
             os.environ |= {"FROGZMQ_WORKER_JOB": str(directory), "FROGZMQ_RESTARTED": "1"}
+            os.environ["FROGZMQ_LAUNCH"] = '{"id": "job"}'
+        training._closed_trainings = 0  # as in a new process
         sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", "--learning-rate", "2e-3", *arguments]
         example = runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
         assert example["trainer"].args.learning_rate == 2e-3

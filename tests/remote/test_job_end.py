@@ -34,7 +34,10 @@ def test_the_leaders_failure_is_the_jobs(job, leaders_report):
     job.report(B, FINISHED, exit_code=0, training=ended(A))
     job.report(A, FAILED, exit_code=3, training=leaders_report)
     assert (job.result, job.job.label) == ((Ending.FAILED, 3), "failed")
-    assert "a led the team when its training ended, but has not finished" in closing_warnings(job.job)[0]
+    assert (
+        "a led the team when its training ended, but its script did not end well"
+        in closing_warnings(job.job)[0]
+    )
 
 
 def test_another_members_failure_is_not(job):

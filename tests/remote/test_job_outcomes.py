@@ -41,7 +41,7 @@ FIXED = ["--nnodes", "2", "--max-restarts", "1"]
 ELASTIC = ["--nnodes", "2:2", "--max-restarts", "0"]
 
 LOCAL_PATH = "is a path on this machine"
-RESUMING = "were made: the arguments. The script may resume"
+RESUMING = "The script may resume from them"
 RESTARTS = "--max-restarts has no effect"
 IGNORED = "These ignored paths are not shipped: lib/"
 OTHER_FILES = "The job wrote files outside out."

@@ -14,7 +14,7 @@ import pathlib, sys
 pathlib.Path(sys.argv[1]).mkdir(parents=True, exist_ok=True)
 pathlib.Path(sys.argv[1], "model").touch()
 """
-OTHER_CODE = "finished results of other code (changed: train.py)"
+OTHER_CODE = "were made: train.py. The script may resume"
 
 
 @pytest.fixture(scope="module")

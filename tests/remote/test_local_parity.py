@@ -199,7 +199,7 @@ class User:
         assert [part for part in says if part not in text] == []
         warnings = re.findall(r"(?i)warning: .*", text)
         if has_results:  # the second run follows an edit
-            says = [*says, "has finished results of other code"]
+            says = [*says, "The script may resume from them"]
         assert [line for line in warnings if not any(part in line for part in says)] == []
         return text
 

@@ -44,6 +44,8 @@ class OutputDirectory(RunDirectory):
         is_named = resume_from_checkpoint and not isinstance(resume_from_checkpoint, bool)
         if is_named and Path(resume_from_checkpoint).resolve().parent != self._path.resolve():
             return resume_from_checkpoint
+        if resume_from_checkpoint:
+            logger.warning("Ignoring resume_from_checkpoint, because of --new.")
         return None
 
     def checkpoint_to_import(self, resume_from_checkpoint: str | bool) -> str | None:

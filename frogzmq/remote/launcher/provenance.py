@@ -42,9 +42,14 @@ def record_outputs(
         paths = contents.output_files.get(spec.output, [])
         delivery = records.delivery(contents.root / spec.output)
         changed = recipes.differences(delivery.recipe, recipe)
+        stale_recipe = {}
         if changed and not has_team and delivery.files.keys() & paths:
             stale[spec.output] = changed
-        records.save_launch(spec.id, contents.root, spec.output, paths, recipe)
+            if any(source.is_finished for source in delivery.sources.values()):
+                stale_recipe = delivery.recipe
+        records.save_launch(
+            spec.id, contents.root, spec.output, paths, recipe=recipe, stale_recipe=stale_recipe
+        )
     if stale:
         changed = sorted({name for names in stale.values() for name in names})
         report(

@@ -66,6 +66,7 @@ class LaunchRecord(_Record):
     shipped: dict[str, Fingerprint]  #: Its files at the launch.
     existed: bool = False  #: Whether it existed then.
     recipe: dict[str, str] = {}  #: The digests of its command and its files.
+    stale_recipe: dict[str, str] = {}  #: Another one, whose finished results were among the shipped files.
 
 
 class ProjectRecord(_Record):
@@ -100,7 +101,7 @@ class DeliveryRecord(_Record):
     """The latest results that an output directory has received."""
 
     job: str = ""  #: The job's full name.
-    recipe: dict[str, str] = {}  #: As in its ``LaunchRecord``.
+    recipe: dict[str, str] = {}  #: Its ``LaunchRecord``'s, or the stale one if any such file remains.
     attempt: str = ""  #: The id of its attempt, if it has retries.
     created_at: float = 0.0  #: When that job was launched.
     digests: list[str] = []  #: The machines' output directories that were merged (see ``results``).
@@ -134,7 +135,7 @@ class Records:
         return self._read(f"job-{job_id}", LaunchRecord)
 
     def save_launch(
-        self, job_id: str, root: Path, output: str, paths: Iterable[str], recipe: dict[str, str] | None = None
+        self, job_id: str, root: Path, output: str, paths: Iterable[str], **recipes: dict[str, str]
     ) -> None:
         """Remember the files with which the directory ``output`` in ``root`` is about to be shipped."""
         directory = root / output
@@ -148,7 +149,7 @@ class Records:
             directory=str(directory),
             shipped=shipped,
             existed=directory.is_dir(),
-            recipe=recipe or {},
+            **recipes,
         )
         self._write(f"job-{job_id}", record)
 

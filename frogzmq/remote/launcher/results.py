@@ -86,7 +86,7 @@ class Delivery:
         self._report = report
         launch = records.launch(job.job_id) if kind == "output" else None
         self._base = launch.shipped if launch else {}
-        self._recipe = launch.recipe if launch else {}
+        self._launch = launch
         self._is_base_known = launch is not None  # otherwise, shipped files look like results
         self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
         shipped = self._base if self._was_shipped else {}
@@ -213,7 +213,6 @@ class Delivery:
         record = DeliveryRecord(
             job=self._job.full_name, attempt=self._attempt, created_at=self._job.info.created_at
         )
-        record.recipe = self._recipe
         record.sources = {key: sources[key] for key in versions}
         is_output = self._kind == "output"
         try:
@@ -232,6 +231,9 @@ class Delivery:
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered
+            if launch := self._launch:
+                has_old_files = any(file.digest == base.get(path) for path, file in record.files.items())
+                record.recipe = (launch.stale_recipe if has_old_files else {}) or launch.recipe
             self._records.save_delivery(self._directory, record, self._kind)
 
     def _source(self, machines: list[Machine]) -> OutputSource:

@@ -106,14 +106,14 @@ def _leader_problem(job: Job, silent: Collection[Machine]) -> str:
         return ""
     if job.leaders:
         leaders = {machine for machine in (*job.absent, *job.last_seen) if machine.peer in job.leaders}
-        problem = "has not finished" if leaders & job.known.keys() else "cannot be reached"
+        problem = "its script did not end well" if leaders & job.known.keys() else "cannot be reached"
         names = join_names(sorted(machine.name for machine in leaders)) or "Another machine"
         return f"{names} led the team when its training ended, but {problem}"
     has_left_early = all(status.training and status.training.is_open for status in finished.values())
     members = {machine for machine, status in job.last_seen.items() if status.training}
     others = [machine.name for machine in {*members, *silent, *job.unended} - finished.keys()]
     if has_left_early and others:
-        return f"No member has reached the end of its loop, and {join_names(sorted(others))} has not finished"
+        return f"No member has reached the end of its loop, and {join_names(sorted(others))} did not finish"
     return ""
 
 

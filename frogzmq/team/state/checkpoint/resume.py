@@ -96,7 +96,8 @@ def apply_new_option(launch: LaunchInfo, directory: Path) -> list[Log]:
     forget_stops(directory)
     text = (
         "Starting a new run, because of --new. The earlier checkpoint is now named "
-        f"{path_for_user(renamed[-1])}, and is deleted when the new run reaches that step."
+        f"{path_for_user(renamed[-1])}, and is deleted when the new run reaches that step. To continue that "
+        "run instead, stop this one, change that file's suffix to .json, and pass --resume in place of --new."
     )
     return [Log(text)]
 
