@@ -106,8 +106,8 @@ def combine_reports(reports: Iterable[TrainingReport]) -> TrainingReport | None:
 
 
 def last_warning(report: TrainingReport | None) -> str:
-    """Return what a launcher says at the end about a changed recipe, or an empty string."""
-    if report is None or not report.changed:
+    """Return what a launcher says at the end about a changed or complete run, or an empty string."""
+    if report is None:
         return ""
-    was_complete = report.state is LoopState.ENDED and not report.has_trained
+    was_complete = report.state is LoopState.ENDED and report.step > 0 and not report.has_trained
     return describe_changes(report.changed, has_trained=not was_complete)

@@ -68,16 +68,19 @@ def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
 
 
 def describe_changes(changed: Sequence[str], *, has_trained: bool, has_launcher: bool = True) -> str:
-    """Return the warning about a run that has continued although its recipe has ``changed``."""
+    """Return the warning about a run that continues with a ``changed`` recipe, or trains no step, if any.
+
+    The latter needs one even without a change, because a recipe cannot cover everything.
+    """
+    if has_trained and not changed:
+        return ""
+    although = f", although the following has changed: {', '.join(changed)}" if changed else ""
     if has_trained:
         result = "Its earlier steps were trained without that change."
     else:
         result = "It was already complete, so no step was trained, and the model is that of the earlier run."
     remedy = "pass --new to `frogzmq run`" if has_launcher else "use another checkpoint directory"
-    return (
-        f"This launch continues an earlier run, although the following has changed: {', '.join(changed)}. "
-        f"{result} To train from the start, {remedy}."
-    )
+    return f"This launch continues an earlier run{although}. {result} To train from the start, {remedy}."
 
 
 def _file_digest(path: Path) -> str:

@@ -25,6 +25,7 @@ from frogzmq.team.launch.training import current_launch
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.decision import Action, Decision, Default, Reason, SavedRun, decide
+from frogzmq.team.state.checkpoint.resume import WITHOUT_CHECKPOINT
 from frogzmq.team.state.checkpoint.stops import lift_stop
 from frogzmq.team.team import Team
 from frogzmq.text import list_some
@@ -196,7 +197,7 @@ class RunDirectory:
         elif decision.reason is Reason.SAME_LAUNCH:
             log_routine(logger, "Continuing the run that this job has begun in %s.", shown)
         elif not self.has_team_checkpoint() and environment().get(RESTARTED_VARIABLE) != "1":
-            logger.warning("There is no checkpoint in %s. Using another member's state, if any.", shown)
+            logger.warning("There is no checkpoint in %s. %s", shown, WITHOUT_CHECKPOINT)
 
     def _has_other_members(self) -> bool:
         """Return whether another member holds its lock, and delete the locks of those that were killed.
@@ -224,7 +225,7 @@ class RunDirectory:
 
     def _begin_new_run(self, earlier: SavedRun, reason: Reason) -> None:
         path, previous = self._checkpoint_path, self._previous_path
-        deleted = f" An older {previous.name} was deleted." if previous.exists() else ""
+        older = self._read(previous)
         remove_tree(previous)
         path.rename(previous)
         shown = path_for_user(path)
@@ -240,12 +241,15 @@ class RunDirectory:
             }[reason]
         text = (
             f"Starting a new run, because {why}. The earlier checkpoint, of step {earlier.step}, is now "
-            f"named {previous.name}.{deleted}"
+            f"named {previous.name}."
         )
         if reason is Reason.OTHER_COMMAND:
             text += " Its own command continues that run."
         if not earlier.record.is_finished:
             text += f" To continue it with this command instead, {self._resume_advice()}."
+        if older is not None:
+            kind = "finished run" if older.record.is_finished else "run"
+            text += f" An even older {kind}, of step {older.step}, had that name and was deleted."
         logger.warning("%s%s", "" if reason in (Reason.OPTION, Reason.FINISHED) else "Warning: ", text)
 
     def _resume_advice(self) -> str:

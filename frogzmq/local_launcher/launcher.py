@@ -68,6 +68,7 @@ SCRIPT_TIMEOUT_S = 10.0
 # how long a rank that has broken the process group may take to exit, so that its own exit code is reported
 DEPARTED_EXIT_TIMEOUT_S = 10.0
 FAILURE_KEY = "failed"
+SOURCE_SUFFIXES = (".py", ".yaml", ".yml", ".toml")  # of the files in the working directory that a recipe has
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
 
 
@@ -136,8 +137,8 @@ def describe_launch(spec: LaunchSpec) -> LaunchInfo:
     words = spec.command[2:] if spec.command[1] == "-m" else spec.command[1:]
     recipe = spec.recipe
     if not spec.for_worker:  # other files in this directory may be results
-        scripts = [path.name for path in sorted(Path().glob("*.py"))]
-        recipe = recipes.bounded(recipes.describe_named_files([*words, *scripts]))
+        sources = [path.name for suffix in SOURCE_SUFFIXES for path in sorted(Path().glob(f"*{suffix}"))]
+        recipe = recipes.bounded(recipes.describe_named_files([*words, *sources]))
     hooks = Hooks.decode(spec.hooks) if spec.hooks else None
     return LaunchInfo(
         id=spec.launch_id or secrets.token_hex(16),

@@ -60,5 +60,11 @@ class Trainings:
                     print_status(
                         f"warning: This command will resume this run, although it has ended. {error}"
                     )
-        if not for_worker and (warning := last_warning(report)):  # otherwise the launching machine does that
+        if for_worker:  # the launching machine has the last lines
+            return
+        if report.state is LoopState.PAUSED:
+            print_status(f"The team was stopped at step {report.step}, before the end of its training.")
+            if self._launch.choice is RunChoice.NEW:
+                print_status("To resume it, repeat the command with --resume in place of --new.")
+        if warning := last_warning(report):
             print_status(f"warning: {warning}")

@@ -29,7 +29,7 @@ from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, apply_new_option, find_start, seal
+from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, apply_option, find_start, seal
 from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
@@ -155,7 +155,7 @@ class TeamMember:
         plan, checkpoint = self._plan, self._checkpoint
         messages = []
         if checkpoint is not None and not checkpoint._is_decided:
-            messages = apply_new_option(plan.launch, checkpoint.folder)
+            messages = apply_option(plan.launch, checkpoint.folder)
         initial = plan.initial.model_copy(update={"data": plan.data})
         start = find_start(self._state, plan.setup, initial, checkpoint, plan.interrupted)
         position = self._training.begin(start.position)
@@ -281,6 +281,8 @@ class TeamMember:
 
     def _warn_about_changes(self, *, will_train: bool = False) -> None:
         has_trained = will_train or self._training.has_trained(self.position)
+        if self._stays_finished and not self._training.changes(self.position):  # which has been logged
+            return
         if text := self._training.warning(self.position, has_trained=has_trained):
             self.log(f"Warning: {text}")
 

@@ -56,6 +56,7 @@ class User:
         self._frogzmq("stop", job).finish()
         step = self._finish(launch, 0)[-1]
         assert step < STEPS
+        assert f"The team was stopped at step {step}, before the end" in self.text
         return step
 
     def run_and_preempt(self, *words, **variables):

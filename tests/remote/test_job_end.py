@@ -69,6 +69,14 @@ def test_an_unreachable_leader_causes_a_warning(job):
     assert "but cannot be reached. Files that only the leader writes" in closing_warnings(job.job)[0]
 
 
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_launch_that_trains_no_step_says_so_even_without_a_known_change(job, has_trained):
+    report = ended(A).model_copy(update={"step": 40, "has_trained": has_trained})
+    for machine in (A, B):
+        job.report(machine, FINISHED, exit_code=0, training=report)
+    assert ("no step was trained" in "".join(closing_warnings(job.job))) != has_trained
+
+
 def test_a_member_that_leaves_its_loop_does_not_end_the_job_for_the_others(job):
     job.report(C, JobState.PAUSED)
     assert job.report(B, FINISHED, exit_code=0, training=LEFT) == []

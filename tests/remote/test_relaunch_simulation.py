@@ -54,6 +54,12 @@ def test_the_invariants_hold_in_every_situation(tmp_path):
     assert [situation for situation in SITUATIONS if not seen[situation]] == []
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", [1396, 1823, 1917])
+def test_a_job_that_is_stopped_while_its_worker_is_offline_may_have_results(tmp_path, seed):
+    assert simulate(tmp_path, seed)["suspend"]
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first_seed", range(0, 2000, 500))

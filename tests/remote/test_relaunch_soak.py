@@ -43,7 +43,7 @@ pytestmark = [
 OUT = Path("out")
 RUN = ("run", "--on", "all", "--output", "out", "--env", "OMP_NUM_THREADS=1")
 LAST_LINES = 3
-WARNINGS = ("To train from the start, pass --new", "led the team when its training ended")
+WARNINGS = ("although the following has changed", "led the team when its training ended")
 MESSAGES_ABOUT_LOST_PROGRESS = (NEW_RUN, "out was deleted")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -25,7 +26,7 @@ from frogzmq.wire.launch import JobMetrics
 from frogzmq.wire.runs import RunChoice
 
 LAST_LINES = 2
-CHANGE_WARNING = "To train from the start, pass --new"
+CHANGE_WARNING = "although the following has changed"
 LEADER_WARNING = "Files that only the leader writes"
 LOSS_MESSAGES = (
     "Starting a new run",
@@ -81,6 +82,7 @@ class RelaunchSimulation(CommandedNight):
         self._deleted_before = 0  # the first launch after the output directory was deleted
         self._processes = {}  # by machine
         self._asleep = set()
+        self._abandoned = set()  # the jobs whose output directory was deleted before their results came
 
     def replacements(self):
         return [*super().replacements(), *TIMEOUTS, (worker_job, "stop_team", self._stop_team)]
@@ -340,6 +342,12 @@ class RelaunchSimulation(CommandedNight):
         self.trace += [f"          {line}" for line in result.lines]
         self.note(f"exit code {result.exit_code}")
         job.log += result.lines
+        for name in re.findall(
+            r"was deleted, so this job starts without the results of job (\S+)\.", str(job.log)
+        ):
+            self._abandoned.add(name)
+        reminders = " ".join(line for line in result.lines if "without the unfetched results" in line)
+        assert not any(name in reminders for name in self._abandoned), "It keeps naming a deleted run."
         self._check_progress()
         if result.exit_code or not is_fetched:
             return
@@ -358,9 +366,8 @@ class RelaunchSimulation(CommandedNight):
             has_warning = CHANGE_WARNING in last_lines
             assert is_right or has_warning, f"Exit code 0 came with another model: {steps}"
             assert not (is_right and has_warning), "The warning is false."
-            if has_warning:
-                has_trained = any(step.job == job.number for step in steps)
-                assert has_trained != ("no step was trained" in last_lines), "The warning is misleading."
+            has_trained = any(step.job == job.number for step in steps)
+            assert has_trained != ("no step was trained" in last_lines), "The last lines are misleading."
             self.seen["warning about a change" if has_warning else "right model"] += 1
 
     def _check_progress(self):

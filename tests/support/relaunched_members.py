@@ -28,7 +28,7 @@ from frogzmq.team.launch.names import TeamName
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.resume import apply_new_option, find_start
+from frogzmq.team.state.checkpoint.resume import apply_option, find_start
 from frogzmq.team.state.content import Content
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.runs import RunChoice
@@ -120,7 +120,7 @@ class Member:
             launch = training.current_launch(TeamName("train.py"))
             if self._front_end is FrontEnd.TEAM:
                 self._checkpoint = Checkpoint("out/ckpt")
-                self._log += [message.text for message in apply_new_option(launch, self._checkpoint.folder)]
+                self._log += [message.text for message in apply_option(launch, self._checkpoint.folder)]
             else:
                 program = (
                     ProgramRun(self._root / "out/_team") if self._front_end is FrontEnd.PROGRAM else None

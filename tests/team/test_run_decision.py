@@ -7,6 +7,7 @@ import pytest
 from frogzmq.client.launches import LaunchInfo
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
+from frogzmq.team.state.checkpoint.resume import apply_option
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.runs import CheckpointRecord, RunChoice
 from frogzmq.wire.team import Setup
@@ -123,3 +124,9 @@ def test_machines_that_are_started_by_hand_join_a_new_run():
     assert team.merge(running, team.member("b/1", is_new=True, weights="b"))
     resumed = [team.member(launch, weights="a", run=OLD_WITH_NEW) for launch in ("a/1", "b/1")]
     assert team.merge(*resumed)
+
+
+def test_resume_says_if_there_is_nothing_to_resume(tmp_path):
+    [message] = apply_option(LaunchInfo(id="now", choice=RunChoice.RESUME), tmp_path / "mistyped")
+    assert "There is no checkpoint in" in message.text
+    assert apply_option(LaunchInfo(id="now"), tmp_path / "mistyped") == []

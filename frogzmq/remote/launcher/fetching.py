@@ -229,7 +229,7 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
 
 def leave_deleted_results(records: Records, awaited: AwaitedRecord, name: str, display: Display) -> None:
     """Stop awaiting the results of an output directory that the user has deleted, and say where they are."""
-    records.settle(awaited.id)
+    records.abandon(awaited.id)
     display.say(
         f"{name} was deleted, so this job starts without the results of job {awaited.job}. They remain on "
         f"its workers. To fetch them, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
@@ -247,6 +247,8 @@ def warn_about_unfetched(
         info = job.info
         is_open = job.results is Results.UNFETCHED and info.job_id != awaited_id
         if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):
+            if (launch := cluster.records.launch(job.job_id)) and launch.is_abandoned:
+                continue
             project = cluster.records.project(launch_id(info))  # its directory may have been renamed
             if project and (Path(project.root) == contents.root or not os.path.isdir(project.root)):
                 names.append(job.full_name)

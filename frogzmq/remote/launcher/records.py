@@ -67,6 +67,7 @@ class LaunchRecord(_Record):
     existed: bool = False  #: Whether it existed then.
     recipe: dict[str, str] = {}  #: The digests of its command and its files.
     stale_recipe: dict[str, str] = {}  #: Another one, whose finished results were among the shipped files.
+    is_abandoned: bool = False  #: Whether the user has deleted the directory, and launched into it again.
 
 
 class ProjectRecord(_Record):
@@ -183,6 +184,12 @@ class Records:
         if launch and (awaited := self.awaited(Path(launch.directory))) and awaited.id == job_id:
             with suppress(OSError):
                 files.remove(self._directory / f"{_name_for('awaited', Path(launch.directory))}.json")
+
+    def abandon(self, job_id: str) -> None:
+        """Stop awaiting a job's results, and do not remind the user of them."""
+        self.settle(job_id)
+        if launch := self.launch(job_id):
+            self._write(f"job-{job_id}", launch.model_copy(update={"is_abandoned": True}))
 
     def delivery(self, directory: Path, kind: DeliveryKind = "output") -> DeliveryRecord:
         return self._read(_name_for(kind, directory), DeliveryRecord) or DeliveryRecord()

@@ -105,9 +105,9 @@ class Training:
         return self._earlier(position).model_copy(update=fields)
 
     def warning(self, position: Position, *, has_trained: bool) -> str:
-        """Return the warning about a changed recipe, or an empty string."""
+        """Return the warning about a changed recipe or a complete run, or an empty string."""
         changed, has_launcher = self.changes(position), bool(self.launch.journal)
-        if not changed:
+        if not changed and (has_launcher or not position.step):  # a launcher has the last line
             return ""
         text = recipes.describe_changes(changed, has_trained=has_trained, has_launcher=has_launcher)
         fields = config_changes(self._setup.settings, position.setup.settings) if position.setup else {}

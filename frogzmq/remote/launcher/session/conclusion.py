@@ -155,7 +155,9 @@ class Conclusion:
         if any(status.state.is_final for status in job.statuses.values()):
             is_stored = Fetch(self._cluster, job, self._display).results(directory, self._silent(job))
             return is_stored and not is_stranded
-        if not job.last_seen and self._session.outcome(job).ending is not Ending.UNKNOWN:
+        peers = {*job.workers, *job.info.keepers}
+        may_have_run = any(why.is_unreachable for machine, why in job.absent.items() if machine.peer in peers)
+        if not (job.last_seen or may_have_run) and self._session.outcome(job).ending is not Ending.UNKNOWN:
             self._cluster.records.settle(job.job_id)  # it has never started
         return not is_stranded and not self._report_loss(job, directory)
 

@@ -19,6 +19,8 @@ from frogzmq.team.state.content import describe
 from frogzmq.wire.runs import RunChoice
 from frogzmq.wire.team import Position, Setup, StateManifest
 
+WITHOUT_CHECKPOINT = "Training begins at step 0, unless another member has a state."
+
 
 class ReplicatedState(Protocol):
     """The state that a team keeps equal on all members. ``source`` is named in error messages."""
@@ -79,9 +81,11 @@ def read_saved_run(directory: Path) -> SavedRun | None:
     return SavedRun.at(saved[0].manifest.position if saved else Position())
 
 
-def apply_new_option(launch: LaunchInfo, directory: Path) -> list[Log]:
-    """Set aside the run in a directory that the script has named, which it otherwise always resumes."""
-    saved = read_saved_run(directory) if launch.choice is RunChoice.NEW else None
+def apply_option(launch: LaunchInfo, directory: Path) -> list[Log]:
+    """Apply ``--new`` or ``--resume`` to a directory that the script has named, and so resumes by default."""
+    saved = None if launch.choice is RunChoice.DEFAULT else read_saved_run(directory)
+    if saved is None and launch.choice is RunChoice.RESUME:
+        return [Log(f"There is no checkpoint in {path_for_user(directory)}. {WITHOUT_CHECKPOINT}")]
     if saved is None or decide(launch, Default.RESUME, saved).action is not Action.BEGIN:
         return []
 
