@@ -1,7 +1,7 @@
 """What a launcher tells its processes about their launch, and the journal in which they report back.
 
 Each process that a launcher starts has a journal, which its children share. A line is added whenever one of
-their trainings begins or ends. The local launcher and the worker read the journals.
+their training runs begins or ends. The local launcher and the worker read the journals.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class LaunchInfo(BaseModel):
     command: str = ""  #: As in a ``CheckpointRecord``.
     directory: str = ""  #: The launcher's working directory.
     journal: str = ""  #: The path of this process's journal.
-    number: int = 1  #: That of the training that is about to begin. The process itself counts them.
+    number: int = 1  #: That of the training run that is about to begin. The process counts them.
 
     @classmethod
     def inherited(cls) -> LaunchInfo | None:
@@ -49,7 +49,7 @@ class LaunchInfo(BaseModel):
 
     @property
     def training_id(self) -> str:
-        """The name of this training on all of the launch's machines, or an empty string."""
+        """The name of this training run on all of the launch's machines, or an empty string."""
         return f"{self.id}/{self.number}" if self.id else ""
 
 
@@ -74,7 +74,7 @@ def append_to_journal(path: Path, entry: JournalEntry) -> None:
 
 
 def read_journal(path: Path) -> list[JournalEntry]:
-    """Return the latest entry of each training, in order."""
+    """Return the latest entry of each training run, in order."""
     entries = {}
     with suppress(OSError):
         for line in path.read_bytes().split(b"\n")[1:]:

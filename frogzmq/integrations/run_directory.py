@@ -63,7 +63,7 @@ class RunDirectory:
         job: The argument of the team.
 
     Attributes:
-        launch: This process's launch, and the number of the training that is about to begin.
+        launch: This process's launch, and the number of the training run that is about to begin.
     """
 
     def __init__(self, path: str, program_run: ProgramRun | None = None, job: object = None) -> None:
@@ -83,7 +83,7 @@ class RunDirectory:
         self._slurm_name = ""
 
     def claim(self) -> None:
-        """Begin a training in this directory.
+        """Begin a training run in this directory.
 
         Raises:
             ConfigError: In a line of a sweep, unless the directory is or becomes that line's own.
@@ -157,7 +157,7 @@ class RunDirectory:
                 lift_stop(checkpoint.folder)
 
     def end_run(self, team: Team | None) -> None:
-        """Note whether ``frogzmq stop`` has ended the training, so that the next one must not begin."""
+        """Note whether ``frogzmq stop`` has ended this run, so that the next one must not begin."""
         if self._program_run is not None:
             self._program_run.was_stopped = team is not None and team.is_paused
 

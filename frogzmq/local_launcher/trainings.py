@@ -1,4 +1,4 @@
-"""Tells a launcher's processes about their launch, and acts on what they report about their trainings."""
+"""Tells a launcher's processes about their launch, and acts on the reports of their training runs."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from frogzmq.wire.runs import LoopState, RunChoice
 
 
 class Trainings:
-    """The trainings of this machine's processes, whose journals are in ``directory``."""
+    """The training runs of this machine's processes, whose journals are in ``directory``."""
 
     def __init__(self, launch: LaunchInfo, directory: Path) -> None:
         self._launch = launch
         self._directory = directory
 
     def start(self, local_rank: int) -> dict[str, str]:
-        """Return the variables for a process that is about to start, and that counts its trainings anew."""
+        """Clear the journal of a process that is about to start, and return its environment variables."""
         path = journal_path(self._directory, local_rank)
         with suppress(OSError):
             files.remove(path)

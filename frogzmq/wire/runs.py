@@ -1,7 +1,7 @@
-"""Which launch has trained a checkpoint, and what a machine reports about its trainings.
+"""Which launch has trained a checkpoint, and what a machine reports about its training runs.
 
 A *launch* is one ``frogzmq run`` or one Slurm job, with all its restarts and retries. Its *recipe* has the
-digests of what it trains. A *training* is one loop of a team, and a program can have several.
+digests of what it trains. A *training run* is one loop of a team, and a program can have several.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class CheckpointRecord(WireModel):
     """What has trained the state in a checkpoint."""
 
     launch: Name = ""  #: The launch that has saved it. Empty without a launcher.
-    number: U63 = 0  #: The number of the training in that launch's program, from 1.
+    number: U63 = 0  #: The number of the training run in that launch's program, from 1.
     first_step: U63 = 0  #: The step at which that launch began or resumed the run.
     command: Name = ""  #: With ``--team``, a digest of the program, its arguments and their configuration.
     recipe: Recipe = Field(default={})  #: That of the latest launch that has trained a step.
@@ -49,7 +49,7 @@ class LoopState(StrEnum):
 
 
 class TrainingReport(WireModel):
-    """The latest training of a process, or the furthest one among a machine's processes."""
+    """The latest training run of a process, or the furthest one among a machine's processes."""
 
     number: U63  #: As in the ``CheckpointRecord``.
     state: LoopState = Field(strict=False)

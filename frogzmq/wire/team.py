@@ -54,7 +54,7 @@ class Setup(WireModel):
     """Fingerprints of a few samples, by name. They must be equal within a tolerance."""
     seed: U63 = 0  #: The seed of the script's random number generator. It is not compared.
     run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
-    training_id: Name = ""  #: The script's launch, and the number of this training in it. Empty if unknown.
+    training_id: Name = ""  #: The launch's ID and this training run's number. Empty if unknown.
     is_new: bool = False  #: Whether that launch has ``--new``.
 
 

@@ -163,7 +163,7 @@ def test_the_same_command_resumes_a_stopped_run(old, new, tmp_path, program, com
 
 
 @pytest.mark.table("trainers")
-def test_a_finished_run_of_a_program_begins_anew(old, new, tmp_path):
+def test_a_finished_run_of_a_program_is_not_resumed(old, new, tmp_path):
     write_project(tmp_path, TRAINER)
     assert old.run(*RUN_AS_TEAM) == steps_after(0)
     (tmp_path / "data.txt").write_text("b")
@@ -185,7 +185,7 @@ def test_a_requeued_slurm_job_resumes_with_a_plain_train(old, new, tmp_path, com
 
 
 @pytest.mark.table("trainers")
-def test_another_slurm_job_begins_anew(old, new, tmp_path):
+def test_another_slurm_job_begins_a_new_run(old, new, tmp_path):
     write_project(tmp_path, PREPARED_TRAINER)
     state = {"XDG_STATE_HOME": os.fspath(tmp_path / "state")}
     old.run_and_preempt("train.py", SLURM_JOB_ID="71", **state)

@@ -70,7 +70,7 @@ def test_an_unreachable_leader_causes_a_warning(job):
 
 
 @pytest.mark.parametrize("has_trained", [False, True])
-def test_a_launch_that_trains_no_step_says_so_even_without_a_known_change(job, has_trained):
+def test_a_launch_that_trains_no_step_warns_even_without_a_known_change(job, has_trained):
     report = ended(A).model_copy(update={"step": 40, "has_trained": has_trained})
     for machine in (A, B):
         job.report(machine, FINISHED, exit_code=0, training=report)

@@ -76,7 +76,7 @@ def test_the_invariants_hold_in_2000_sequences(tmp_path, first_seed):
     assert [situation for situation in SITUATIONS + RARE_SITUATIONS if not seen[situation]] == []
 
 
-def keep_the_record_beside_the_checkpoint(monkeypatch):
+def store_the_record_in_a_separate_file(monkeypatch):
     """Label a directory when a run begins, and keep the shipped checkpoint until a machine has saved one."""
     begin, save, read = Training.begin, CheckpointFiles.save, CheckpointFiles._read_manifests
     merge_checkpoint = merging._merge_checkpoint
@@ -128,7 +128,7 @@ def compare_initial_weights_within_a_launch(monkeypatch):
 @pytest.mark.parametrize(
     ("break_rule", "error"),
     [
-        (keep_the_record_beside_the_checkpoint, "came with another model"),
+        (store_the_record_in_a_separate_file, "came with another model"),
         (let_any_machine_finish_the_job, "came without a complete model"),
         (fetch_into_deleted_directories, "has come back"),
         (compare_initial_weights_within_a_launch, "refuse each other"),

@@ -141,9 +141,6 @@ class CommandedNight(Night):
         os.chdir(self.root)
         return self
 
-    def _pass_second(self):
-        raise NotImplementedError
-
     # ----------------------------------------------------------------------------------- the commands
     def run(self, command, options):
         return self._command(lambda screen: preparation.launch_jobs(command, options, screen))

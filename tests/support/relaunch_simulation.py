@@ -81,7 +81,7 @@ class RelaunchSimulation(CommandedNight):
         self._data = self._rate = 0
         self._deleted_before = 0  # the first launch after the output directory was deleted
         self._processes = {}  # by machine
-        self._asleep = set()
+        self._suspended = set()
         self._abandoned = set()  # the jobs whose output directory was deleted before their results came
 
     def replacements(self):
@@ -210,10 +210,10 @@ class RelaunchSimulation(CommandedNight):
     def _suspend(self, machine):
         def wake_up():
             self.offline.discard(machine)
-            self._asleep.discard(machine)
+            self._suspended.discard(machine)
 
         self.offline.add(machine)
-        self._asleep.add(machine)
+        self._suspended.add(machine)
         return wake_up
 
     # ---------------------------------------------------------------------------------- the processes
@@ -246,7 +246,7 @@ class RelaunchSimulation(CommandedNight):
         with FaultyDisk().active():
             for machine in self.workers:
                 process = self._process_on(machine)
-                if process and machine not in self._asleep and self._is_training(machine, process):
+                if process and machine not in self._suspended and self._is_training(machine, process):
                     teams[process.member.processes.spec.id, machine in self.offline and machine].append(
                         machine
                     )

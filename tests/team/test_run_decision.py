@@ -126,7 +126,7 @@ def test_machines_that_are_started_by_hand_join_a_new_run():
     assert team.merge(*resumed)
 
 
-def test_resume_says_if_there_is_nothing_to_resume(tmp_path):
+def test_resume_warns_if_there_is_nothing_to_resume(tmp_path):
     [message] = apply_option(LaunchInfo(id="now", choice=RunChoice.RESUME), tmp_path / "mistyped")
     assert "There is no checkpoint in" in message.text
     assert apply_option(LaunchInfo(id="now"), tmp_path / "mistyped") == []

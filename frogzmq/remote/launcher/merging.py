@@ -28,7 +28,7 @@ class Version(NamedTuple):
     machine: str
     is_finished: bool
     files: Digests
-    progress: tuple[int, int] = (0, 0)  #: The number of its last training, and its step.
+    progress: tuple[int, int] = (0, 0)  #: The number of its last training run, and its step.
     score: float | None = None  #: That of its best model, with a sign that makes a higher one better.
     is_leader: bool = False  #: Whether it led the team when the loop ended.
     rewritten: Collection[str] = ()  #: The files that it has written again, with the content of the base.

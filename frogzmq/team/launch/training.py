@@ -1,4 +1,4 @@
-"""One training of this process as a part of its launch: the record in its checkpoints, and its reports."""
+"""One training run of this process as a part of its launch: its checkpoint record, and its reports."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _closed_trainings = 0  # in this process
 
 
 def current_launch(name: TeamName) -> LaunchInfo:
-    """Describe this process's launch, for the training that the team ``name`` is about to begin."""
+    """Describe this process's launch, for the training run that the team ``name`` is about to begin."""
     launch = LaunchInfo.inherited()
     closed = _closed_trainings
     if launch is None:
         script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
         in_its_directory = recipes.describe_files(Path(script).parent, [Path(script).name] if script else [])
         launch = LaunchInfo(recipe=recipes.bounded(in_its_directory))
-    else:  # a program can also start a process for each training
+    else:  # a program can also start a process for each training run
         reports = [entry.report for entry in read_journal(Path(launch.journal))]
         closed = max(
             [closed, *(report.number for report in reports if report.state is not LoopState.RUNNING)]
@@ -60,9 +60,8 @@ class Training:
     def begin(self, position: Position) -> Position:
         """Take over the run at ``position``. Return it with the record that joining members get."""
         record = position.record if position.step else None
-        if (
-            record is None and position.step and position.resumed
-        ):  # an earlier release or a framework has saved it
+        if record is None and position.step and position.resumed:
+            # An earlier release or a framework has saved it.
             record = CheckpointRecord(first_step=position.step, recipe=self.launch.recipe)
         elif record is not None and not self.launch.includes(record.launch):
             record = record.model_copy(update={"first_step": position.step})

@@ -319,7 +319,7 @@ class SetupRegistry:
         return self._setups[member.run_setup if member.origin and member.run_setup else member.setup]
 
     def _is_one_launch(self, ours: Experiment, theirs: Experiment) -> bool:
-        """Return whether both runs began in one training of a launch, or one began in the current one."""
+        """Return whether both runs began at the same point of one launch, or one began in the current one."""
         began_in = [self._run_of(member).training_id for member in (ours, theirs) if member.run_setup]
         current = self._setups[ours.setup].training_id
         if current and current == self._setups[theirs.setup].training_id and current in began_in:

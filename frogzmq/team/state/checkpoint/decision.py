@@ -51,7 +51,7 @@ class SavedRun(NamedTuple):
         return cls(position.step, position.record or CheckpointRecord(), began_in)
 
     def is_from(self, launch: LaunchInfo) -> bool:
-        """Return whether this same training of ``launch`` has begun or saved the run, before a restart."""
+        """Return whether ``launch`` began or saved this same training run before it was restarted."""
         first_launch, _, first_number = self.began_in.partition("/")
         has_begun = launch.includes(first_launch) and first_number == str(launch.number)
         return has_begun or (launch.includes(self.record.launch) and self.record.number == launch.number)
@@ -63,7 +63,7 @@ class SavedRun(NamedTuple):
 def decide(
     launch: LaunchInfo, default: Default, current: SavedRun | None, previous: SavedRun | None = None
 ) -> Decision:
-    """Decide what a training does with its ``current`` checkpoint, and the ``previous`` one beside it."""
+    """Decide what to do with the ``current`` checkpoint, and the ``previous`` one that was set aside."""
     if current is not None and current.is_from(launch):
         return Decision(Action.CONTINUE, Reason.SAME_LAUNCH)
     has_used_option = current is not None and launch.includes(current.record.launch)
