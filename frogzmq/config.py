@@ -130,6 +130,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "`--as-backend`.",
         "none",
     ),
+    "FROGZMQ_STARTS": (
+        "The file that counts a member's child processes under `--team`, so that those of a pool get "
+        "different seeds. Launchers set this.",
+        "none",
+    ),
     "FROGZMQ_MAX_MEMORY": (
         "The memory that `load_model` may use for weights on this machine: one size for the training device, "
         "such as `8GiB`, or sizes by GPU index and `cpu`, such as `0=8GiB,cpu=24GiB`. If the script also "

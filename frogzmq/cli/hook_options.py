@@ -11,6 +11,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.programs.hooks import Hooks
 
 DEFAULT_SYNC_EVERY = 30
+MAX_SEED = 2**32 - 1  # the limit of NumPy and of PYTHONHASHSEED
 
 
 class ExchangeKind(str, enum.Enum):
@@ -48,6 +49,27 @@ CheckpointDir = Annotated[
         metavar="DIR",
         help="With --team: keep the team's checkpoint in DIR/_team. Default: the directory of --output, else "
         "the program's output directory.",
+    ),
+]
+Seed = Annotated[
+    int | None,
+    typer.Option(
+        "--seed",
+        metavar="N",
+        min=0,
+        max=MAX_SEED,
+        help="With --team: the seed of random, NumPy, torch and PYTHONHASHSEED on every member, unless the "
+        "program sets its own. Independent repeats need other seeds. Default: 0, or a sweep line's number.",
+    ),
+]
+BatchesPerStep = Annotated[
+    int | None,
+    typer.Option(
+        "--batches-per-step",
+        metavar="N",
+        min=1,
+        help="With --team: multiply a Lightning program's gradient accumulation by N, so that N times as "
+        "many members can work. This enlarges the global batch. Default: 1.",
     ),
 ]
 Exchange = Annotated[

@@ -172,6 +172,8 @@ def run(  # noqa: PLR0913  one parameter per option
     team: hook_options.Team = False,
     as_backend: hook_options.AsBackend = False,
     checkpoint: hook_options.CheckpointDir = None,
+    seed: hook_options.Seed = None,
+    batches_per_step: hook_options.BatchesPerStep = None,
     exchange: hook_options.Exchange = None,
     sync_every: hook_options.SyncEvery = None,
     whole_batches: hook_options.WholeBatches = None,
@@ -208,6 +210,7 @@ def run(  # noqa: PLR0913  one parameter per option
     report_unknown_variables()
     flags = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every, "alone": alone}
     flags |= {"whole_batches": whole_batches, "follow": False if no_follow else None}
+    flags |= {"seed": seed, "batches_per_step": batches_per_step}
     hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
     choice = options.read_choice(new=new, resume=resume, as_backend=as_backend)
     if team and nnodes is not None and ":" not in nnodes:

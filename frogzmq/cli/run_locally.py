@@ -42,8 +42,11 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
     name, nnodes = Path(run.script).name, "1"
     if hooks is not None and hooks.mode == "team":
         nnodes = f"1:{TEAM_MEMBERS}"
-        if run.arguments:  # all experiments with a program would otherwise join one team
-            name = f"{name[: NAME_CHARS - DIGEST_CHARS - 1]}-{digest_words(run.arguments)[:DIGEST_CHARS]}"
+        words = [*run.arguments, *hooks.batch_flags]
+        if hooks.seed:
+            words.append(f"--seed={hooks.seed}")
+        if words:  # all experiments with a program would otherwise join one team
+            name = f"{name[: NAME_CHARS - DIGEST_CHARS - 1]}-{digest_words(words)[:DIGEST_CHARS]}"
     if run.nnodes is not None:
         nnodes = run.nnodes
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")

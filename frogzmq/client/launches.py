@@ -30,6 +30,7 @@ class LaunchInfo(BaseModel):
     choice: RunChoice = RunChoice.DEFAULT
     recipe: dict[str, str] = {}
     command: str = ""  #: As in a ``CheckpointRecord``.
+    seed: int | None = None  #: As in a ``CheckpointRecord``.
     directory: str = ""  #: The launcher's working directory.
     journal: str = ""  #: The path of this process's journal.
     number: int = 1  #: That of the training run that is about to begin. The process counts them.

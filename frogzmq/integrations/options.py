@@ -51,8 +51,11 @@ class TeamOptions:
             )
         self.uses_diloco = isinstance(values.get("exchange"), OuterExchange)
 
-    def announce_batch(self, data: LoaderParts, accumulation: str, batches: int) -> None:
-        """Log the global batch of an unedited program, whose settings may be meant for several GPUs."""
+    def announce_batch(self, data: LoaderParts, accumulation: str, batches: int, flag: str = "") -> None:
+        """Log the global batch of an unedited program, whose settings may be meant for several GPUs.
+
+        ``flag`` is the option of ``frogzmq run`` that multiplies the accumulation, if the framework has one.
+        """
         if self.program_run is None:
             return
         if data.batch_size is None:
@@ -60,10 +63,9 @@ class TeamOptions:
         else:
             size = f"{data.batch_size * batches} samples ({data.batch_size} times {accumulation}={batches})"
         logger.warning(
-            "The global batch is %s, on any number of members. If the settings are meant for N GPUs, "
-            "multiply %s by N.",
+            "The global batch is %s, on any number of members. If the settings are meant for N GPUs, %s.",
             size,
-            accumulation,
+            f"use {flag} N" if flag else f"multiply {accumulation} by N",
         )
 
     def sync_batch_norm_reason(self, model: nn.Module, has_sync_option: bool = False) -> str | None:
@@ -81,19 +83,27 @@ class TeamOptions:
             )
         return reason
 
-    def division(self, data: LoaderParts, accumulation: str, reason: str | None = None) -> Division:
+    def division(
+        self, data: LoaderParts, accumulation: str, reason: str | None = None, flag: str = ""
+    ) -> Division:
         """Decide how the steps are divided.
 
         Args:
             data: The training loader.
             accumulation: The name of the framework's setting for gradient accumulation.
             reason: Why the loss may not be a plain mean. It is empty if it is one, and None if it is unknown.
+            flag: As in ``announce_batch``.
 
         Raises:
             ConfigError: If the script asks to split the batches of a batch sampler.
         """
         whole, split = option("whole_batches=True"), option("whole_batches=False")
         advice = f"To use all members, raise {accumulation}"
+        if flag and self.program_run is not None:
+            advice = (
+                f"To use all members, pass {flag} N to `frogzmq run`, which multiplies the program's batches "
+                "per step by N. That enlarges the global batch, and begins a new run"
+            )
         if data.batch_size is None:
             if self.whole_batches is False:
                 raise ConfigError(

@@ -18,7 +18,7 @@ from frogzmq.integrations.saved_runs import read_run
 from frogzmq.logs import log_routine
 from frogzmq.platform.files import remove, remove_tree
 from frogzmq.store.checkpoint_owner import claim_for_sweep_line
-from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.store.checkpoints import CHECKPOINT_DIRECTORY, DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.slurm import next_slurm_name, spans_array
 from frogzmq.team.launch.training import current_launch
@@ -33,15 +33,13 @@ from frogzmq.wire import limits
 
 logger = logging.getLogger(__name__)
 
-# Trainer does not upload names that start with an underscore to the Hub.
-CHECKPOINT_DIRECTORY = "_team"
-
 
 @dataclass
 class ProgramRun:
     """One training run of a program under ``frogzmq run --team``."""
 
     checkpoint_path: Path
+    seed: int = 0
     was_stopped: bool = False
 
 
@@ -229,7 +227,10 @@ class RunDirectory:
         remove_tree(previous)
         path.rename(previous)
         shown = path_for_user(path)
-        if reason is Reason.OTHER_COMMAND:
+        has_same_seed = earlier.record.allows_seed(self.launch.seed)
+        if reason is Reason.OTHER_COMMAND and not has_same_seed:
+            why = f"the unfinished one in {shown} had --seed {earlier.record.seed}"
+        elif reason is Reason.OTHER_COMMAND:
             changed = recipes.differences(earlier.record.recipe, self.launch.recipe)
             listed = f" (changed: {list_some(changed, limits.RECIPE_CHANGES)})" if changed else ""
             why = f"the unfinished one in {shown} had other arguments or configuration files{listed}"
@@ -245,7 +246,7 @@ class RunDirectory:
         )
         if reason is Reason.OTHER_COMMAND:
             text += " Its own command continues that run."
-        if not earlier.record.is_finished:
+        if has_same_seed and not earlier.record.is_finished:
             text += f" To continue it with this command instead, {self._resume_advice()}."
         if older is not None:
             kind = "finished run" if older.record.is_finished else "run"

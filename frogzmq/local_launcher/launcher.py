@@ -45,7 +45,7 @@ from frogzmq.local_launcher.processes import (
 from frogzmq.local_launcher.queries import JobGroups, member_pids, peer_snapshot
 from frogzmq.local_launcher.scripts import resolve_command
 from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
-from frogzmq.local_launcher.trainings import Trainings
+from frogzmq.local_launcher.trainings import Trainings, default_seed
 from frogzmq.platform import signals, terminal
 from frogzmq.platform.network import free_port
 from frogzmq.platform.processes import usable_cpu_count
@@ -81,7 +81,7 @@ class LaunchSpec:
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
     ``for_worker``, the output is a worker's log, and the launching machine announces the start and the end.
     ``hooks`` is empty, or the encoded ``Hooks`` of an unedited program. A worker passes ``launch_id``, which
-    is the same on all machines, and the ``recipe`` of the files that were shipped.
+    is the same on all machines, the ``recipe`` of the files that were shipped, and any ``sweep_line``.
     """
 
     command: Sequence[str]
@@ -97,12 +97,16 @@ class LaunchSpec:
     choice: str = RunChoice.DEFAULT
     launch_id: str = ""
     recipe: Mapping[str, str] = field(default_factory=dict)
+    sweep_line: int = 0
 
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     """Run this machine's part of the job, and return the exit code."""
     command = resolve_command(spec.command)
     spec = replace(spec, hooks=_complete_hooks(spec))
+    info = describe_launch(spec)
+    if info.seed is not None:
+        print_status(f"The seed is {info.seed}, unless the program sets its own. --seed changes it.")
     with ExitStack() as stack:
         if spec.for_worker:
             journals = environment()[WORKER_JOB_VARIABLE]
@@ -110,7 +114,7 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
             journals = stack.enter_context(
                 TemporaryDirectory(prefix="frogzmq-run-", ignore_cleanup_errors=True)
             )
-        trainings = Trainings(describe_launch(spec), Path(journals))
+        trainings = Trainings(info, Path(journals))
         exit_code = _run(replace(spec, command=command), trainings, runtime)
         trainings.conclude(exit_code, for_worker=spec.for_worker)
     return exit_code
@@ -140,11 +144,13 @@ def describe_launch(spec: LaunchSpec) -> LaunchInfo:
         sources = [path.name for suffix in SOURCE_SUFFIXES for path in sorted(Path().glob(f"*{suffix}"))]
         recipe = recipes.bounded(recipes.describe_named_files([*words, *sources]))
     hooks = Hooks.decode(spec.hooks) if spec.hooks else None
+    arguments = [*words[1:], *hooks.batch_flags] if hooks else words[1:]
     return LaunchInfo(
         id=spec.launch_id or secrets.token_hex(16),
         choice=RunChoice(spec.choice),
-        recipe={**recipes.describe_command(words[0], words[1:]), **recipe},
+        recipe={**recipes.describe_command(words[0], arguments), **recipe},
         command=hooks.command if hooks and hooks.mode == "team" else "",
+        seed=hooks.seed if hooks else None,
         directory=os.getcwd(),
     )
 
@@ -157,7 +163,9 @@ def _complete_hooks(spec: LaunchSpec) -> str:
     words = spec.command[1:]
     checkpoint = hooks.checkpoint and os.path.abspath(os.path.expanduser(hooks.checkpoint))
     algorithm = "diloco" if hooks.exchange == "diloco" else "gradients"  # neither can resume the other's run
-    command = digest_words([algorithm, *words, *configuration_digests(words)])
+    command = digest_words([algorithm, *words, *configuration_digests(words), *hooks.batch_flags])
+    if hooks.mode == "team" and hooks.seed is None:
+        hooks = hooks._replace(seed=default_seed(spec.sweep_line, checkpoint, RunChoice(spec.choice)))
     return hooks._replace(checkpoint=checkpoint, command=command).encode()
 
 
@@ -166,8 +174,13 @@ def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT}
     env |= environment()
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
+    hash_seed = 0
     if spec.hooks:
-        env |= Hooks.decode(spec.hooks).variables(env)
+        hooks = Hooks.decode(spec.hooks)
+        env |= hooks.variables(env)
+        hash_seed = hooks.seed or 0
+    if not env.get("PYTHONHASHSEED"):  # it determines the order of a set of strings
+        env["PYTHONHASHSEED"] = str(hash_seed)
     if runtime is not None:
         env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())
     return env

@@ -18,8 +18,23 @@ from frogzmq.config import LAUNCH_VARIABLE
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.output import print_status
 from frogzmq.platform import files
-from frogzmq.store.checkpoints import CheckpointFiles
-from frogzmq.wire.runs import LoopState, RunChoice
+from frogzmq.programs.hooks import STARTS_VARIABLE
+from frogzmq.store.checkpoints import CHECKPOINT_DIRECTORY, CheckpointFiles
+from frogzmq.wire.runs import CheckpointRecord, LoopState, RunChoice
+
+
+def default_seed(sweep_line: int, directory: str, choice: RunChoice) -> int:
+    """Return the seed of ``--team`` without ``--seed``: a sweep line's number, or 0 outside a sweep.
+
+    A line keeps the seed of its unfinished run in ``directory``, which it may have begun with another number.
+    """
+    if sweep_line and directory and choice is not RunChoice.NEW:
+        with suppress(OSError, FrogError):  # the team reports that
+            for saved in CheckpointFiles(Path(directory, CHECKPOINT_DIRECTORY)).saved()[:1]:
+                record = saved.manifest.position.record or CheckpointRecord()
+                if not record.is_finished:
+                    return record.seed or 0  # releases that recorded no seed used Lightning's default
+    return sweep_line
 
 
 class Trainings:
@@ -32,11 +47,12 @@ class Trainings:
     def start(self, local_rank: int) -> dict[str, str]:
         """Clear the journal of a process that is about to start, and return its environment variables."""
         path = journal_path(self._directory, local_rank)
-        with suppress(OSError):
-            files.remove(path)
-        return {
-            LAUNCH_VARIABLE: self._launch.model_copy(update={"journal": os.fspath(path)}).model_dump_json()
-        }
+        starts = self._directory / f"starts-{local_rank}"
+        for outdated in (path, starts):
+            with suppress(OSError):
+                files.remove(outdated)
+        launch = self._launch.model_copy(update={"journal": os.fspath(path)})
+        return {LAUNCH_VARIABLE: launch.model_dump_json(), STARTS_VARIABLE: os.fspath(starts)}
 
     def has_led(self, local_rank: int) -> bool:
         """Return whether this process led the team when the machine's last loop ended."""

@@ -38,6 +38,12 @@ def in_child(callback: Callable[[], None]) -> Callable[[], None]:
     return callback
 
 
+def before_fork(callback: Callable[[], None]) -> None:
+    """Run a function in this process before each fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=callback)
+
+
 def current_pid() -> int:
     """Return the cached process id, which saves a system call (about 1 us)."""
     return _pid

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 from frogzmq.errors import ConfigError
 
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"
+STARTS_VARIABLE = "FROGZMQ_STARTS"
 
 
 class Hooks(NamedTuple):
@@ -24,6 +25,8 @@ class Hooks(NamedTuple):
     alone: str = "continue"
     follow: bool = True
     command: str = ""  #: A digest of the program, its arguments and its configuration files.
+    seed: int | None = None  #: Without ``--seed``, it is None until the local launcher has chosen it.
+    batches_per_step: int = 1  #: The factor for a Lightning program's gradient accumulation.
 
     @classmethod
     def decode(cls, text: str) -> Hooks:
@@ -35,6 +38,11 @@ class Hooks(NamedTuple):
 
     def encode(self) -> str:
         return json.dumps(self._asdict())
+
+    @property
+    def batch_flags(self) -> list[str]:
+        """The flags that change the global batch, and therefore count as arguments of the program."""
+        return [f"--batches-per-step={self.batches_per_step}"] if self.batches_per_step > 1 else []
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """Return what must be added to ``env`` for a process and its children to install the hooks."""

@@ -64,6 +64,11 @@ class ProgramStrategy(TeamStrategy):
             directory.end_run(self.team)
 
 
+def _accumulation(arguments: dict[str, Any]) -> int:
+    default = os.environ.get("PL_TRAINER_ACCUMULATE_GRAD_BATCHES") or 1
+    return int(arguments.get("accumulate_grad_batches", default))
+
+
 def with_team_strategy(hooks: Hooks, arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the Trainer's arguments with a team's strategy in place of the program's.
 
@@ -83,4 +88,6 @@ def with_team_strategy(hooks: Hooks, arguments: dict[str, Any]) -> dict[str, Any
     replaced: dict[str, Any] = {"strategy": ProgramStrategy(hooks)}
     if arguments.get("devices", "auto") in ("auto", -1, "-1"):
         replaced["devices"] = 1
+    if hooks.batches_per_step > 1:
+        replaced["accumulate_grad_batches"] = _accumulation(arguments) * hooks.batches_per_step
     return arguments | replaced

@@ -15,6 +15,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.programs.hooks import Hooks
 from frogzmq.programs.imports import Patch
 from frogzmq.programs.refusals import refuse, refusing_unsupported
+from frogzmq.programs.seeds import ProcessSeed
 
 _LAUNCHERS = "frogzmq.integrations.launchers"
 
@@ -22,8 +23,12 @@ _LAUNCHERS = "frogzmq.integrations.launchers"
 def patches(hooks: Hooks) -> dict[str, Patch]:
     """Return the patch for each module."""
     advice.use_flags()
+    seed = ProcessSeed(hooks.seed or 0)
     return {
-        "torch": _patch_torch,
+        "torch": partial(_patch_torch, seed),
+        "numpy.random": seed.patch_numpy,
+        "lightning.fabric.utilities.seed": seed.patch_lightning,
+        "lightning_fabric.utilities.seed": seed.patch_lightning,
         # Before the program counts its GPUs. A script may also import this module before torch.
         _LAUNCHERS: lambda module: module.hide_launcher(),
         "transformers.training_args": _patch_training_arguments,
@@ -47,7 +52,7 @@ def _refuse_unknown_loop() -> None:
     )
 
 
-def _patch_torch(torch: Any) -> None:
+def _patch_torch(seed: ProcessSeed, torch: Any) -> None:
     lone_ranks.watch(_refuse_unknown_loop)
     stock_init = torch.distributed.init_process_group
 
@@ -59,6 +64,7 @@ def _patch_torch(torch: Any) -> None:
 
     torch.distributed.init_process_group = init_process_group
     import_module(_LAUNCHERS)
+    seed.patch_torch(torch)
 
 
 def _patch_training_arguments(module: Any) -> None:

@@ -11,12 +11,14 @@ from torch import nn
 
 from frogzmq.advice import option
 from frogzmq.diloco import DiLoCo
+from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.integrations.run_directory import CHECKPOINT_DIRECTORY, ProgramRun
+from frogzmq.integrations.run_directory import ProgramRun
 from frogzmq.integrations.saved_runs import locate_run
 from frogzmq.logs import log_routine
 from frogzmq.programs.hooks import Hooks
+from frogzmq.store.checkpoints import CHECKPOINT_DIRECTORY
 from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.training import current_launch
 
@@ -45,12 +47,12 @@ def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> Team
         values["exchange"] = QuantizedState(bits=_QUANTIZED_BITS[hooks.exchange])
     name = CHECKPOINT_DIRECTORY if number == 1 else f"{CHECKPOINT_DIRECTORY}-{number}"
     path = Path(hooks.checkpoint or program_directory, name).absolute()
-    _runs.append(ProgramRun(path if hooks.checkpoint else locate_run(path, launch)))
+    _runs.append(ProgramRun(path if hooks.checkpoint else locate_run(path, launch), hooks.seed or 0))
     return TeamOptions(option("prepare_trainer()"), values, _runs[-1])
 
 
 def warn_about_own_team() -> None:
-    logger.warning("The script sets up its team itself, so the flags of --team do not apply to it.")
+    logger.warning("The script sets up its team itself, so the flags of --team do not apply, except --seed.")
 
 
 def prepare_training(hooks: Hooks, trainer: Any) -> None:
@@ -62,4 +64,9 @@ def prepare_training(hooks: Hooks, trainer: Any) -> None:
     elif trainer.team_options.program_run is None:
         warn_about_own_team()
         return
+    if hooks.batches_per_step > 1:
+        raise ConfigError(
+            "--batches-per-step is only for Lightning programs, but this one uses the Hugging Face Trainer. "
+            f"Leave it out, and multiply gradient_accumulation_steps by {hooks.batches_per_step}."
+        )
     trainer.team_options = next_options(hooks, trainer.model, trainer.args.output_dir)

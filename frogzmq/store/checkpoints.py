@@ -48,6 +48,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+# In a trainer's output directory. Trainer does not upload names that start with an underscore to the Hub.
+CHECKPOINT_DIRECTORY = "_team"
 KEPT_CHECKPOINTS = 2
 DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
 ABANDONED_AFTER_S = 3600.0  # the age at which another machine's pending manifest is ignored

@@ -190,8 +190,9 @@ class TrainingLoop(ABC):
         seed = derive_seed(torch.initial_seed())
         assert plan.options.launch is not None
         launch = current_launch(plan.options.launch.name)
+        seed_setting = {} if launch.seed is None else {"--seed": str(launch.seed)}
         setup = make_setup(
-            plan.settings,
+            seed_setting | plan.settings,
             self.source.probe(),
             seed,
             secrets.token_hex(RUN_ID_BYTES),

@@ -157,7 +157,9 @@ class TeamMember:
         if checkpoint is not None and not checkpoint._is_decided:
             messages = apply_option(plan.launch, checkpoint.folder)
         initial = plan.initial.model_copy(update={"data": plan.data})
-        start = find_start(self._state, plan.setup, initial, checkpoint, plan.interrupted)
+        start = find_start(
+            self._state, plan.setup, initial, checkpoint, plan.interrupted, seed=plan.launch.seed
+        )
         position = self._training.begin(start.position)
         return replace(start, position=position, messages=[*messages, *start.messages])
 

@@ -37,6 +37,11 @@ class CheckpointRecord(WireModel):
     recipe: Recipe = Field(default={})  #: That of the latest launch that has trained a step.
     changed: Changes = Field(default=[])  #: What was different during earlier steps.
     is_finished: bool = False  #: With ``--team``, whether the program has ended well.
+    seed: U63 | None = None  #: With ``--team``, the seed with which the program started.
+
+    def allows_seed(self, seed: int | None) -> bool:
+        """Return whether a launch with this seed may continue the run. None is compatible with any seed."""
+        return self.seed is None or seed is None or seed == self.seed
 
 
 class LoopState(StrEnum):

@@ -16,7 +16,7 @@ from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
 from frogzmq.files import check_parent_dir, expand_path, explain_os_errors
 from frogzmq.store import states
-from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.store.checkpoints import CHECKPOINT_DIRECTORY, CheckpointFiles
 from frogzmq.store.disk import Store
 from frogzmq.text import format_bytes
 from frogzmq.wire.content import ChunkRef
@@ -27,7 +27,6 @@ BATCH_BYTES = 64 << 20  # fetched at a time, and held in memory
 MAX_ATTEMPTS = 6
 # Where a Team keeps the model, and where torch's tutorials do for a state that `Checkpoint.writer` imports.
 _MODEL_KEYS = (("model",), ("app", "model"), ("app_state", "model"))
-_TRAINER_SUBDIRECTORY = "_team"  # in the `output_dir` of a Transformers trainer
 
 
 @dataclass(frozen=True)
@@ -108,7 +107,7 @@ def export_weights(name: str, path: Path, run_id: str, runtime: Path | None) -> 
 # ------------------------------------------------------------------------------ from a directory
 def _checkpoint_directory(name: str) -> CheckpointFiles | None:
     directory = Path(os.path.expanduser(name))
-    for candidate in (directory, directory / _TRAINER_SUBDIRECTORY):
+    for candidate in (directory, directory / CHECKPOINT_DIRECTORY):
         files = CheckpointFiles(candidate)
         if os.path.isdir(candidate) and files.manifest_paths():
             return files

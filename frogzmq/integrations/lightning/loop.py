@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader
 
 from frogzmq.advice import option
@@ -31,6 +32,8 @@ from frogzmq.integrations.loaders import take_apart
 from frogzmq.integrations.options import TeamOptions
 
 logger = logging.getLogger(__name__)
+
+_ACCUMULATION_FLAG = "--batches-per-step"
 
 
 class FitLoop:
@@ -290,12 +293,23 @@ def _batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
     steps = None if trainer.max_steps == -1 else trainer.max_steps
     unlimited_epochs = None if steps else sys.maxsize
     data = take_apart(loader, option("TeamStrategy"), batches)
-    options.announce_batch(data, "accumulate_grad_batches", trainer.accumulate_grad_batches)
+    options.announce_batch(
+        data, "accumulate_grad_batches", trainer.accumulate_grad_batches, _ACCUMULATION_FLAG
+    )
     has_sync_option = trainer._accelerator_connector._layer_sync is not None
     reason = options.sync_batch_norm_reason(trainer.lightning_module, has_sync_option)
-    division = options.division(data, "accumulate_grad_batches", reason)
+    division = options.division(data, "accumulate_grad_batches", reason, _ACCUMULATION_FLAG)
     return data.batches_arguments(trainer.accumulate_grad_batches, division) | {
         "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,
         "steps": steps,
-        "seed": int(environment().get("PL_GLOBAL_SEED", "0")),  # set by seed_everything()
+        "seed": _order_seed(options),
     }
+
+
+def _order_seed(options: TeamOptions) -> int:
+    """Return the seed of ``seed_everything``, or else that of ``--team`` if torch still has it."""
+    if seed := environment().get("PL_GLOBAL_SEED"):
+        return int(seed)
+    if options.program_run is not None and options.program_run.seed == torch.initial_seed():
+        return options.program_run.seed
+    return 0

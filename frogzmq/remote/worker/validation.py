@@ -24,6 +24,7 @@ RESERVED_VARIABLES = frozenset(
         "FROGZMQ_QUEUED_JOB",
         "FROGZMQ_RESTARTED",
         "FROGZMQ_RUNTIME_DIR",
+        "FROGZMQ_STARTS",
         "FROGZMQ_STORE",
         "FROGZMQ_SWEEP_LINE",
         "FROGZMQ_WORKER_JOB",

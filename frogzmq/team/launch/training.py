@@ -99,6 +99,8 @@ class Training:
             "command": launch.command,
             "is_finished": False,
         }
+        if launch.seed is not None:
+            fields["seed"] = launch.seed
         if self.has_trained(position):
             fields |= {"recipe": launch.recipe, "changed": self.changes(position)}
         return self._earlier(position).model_copy(update=fields)

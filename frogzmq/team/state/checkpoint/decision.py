@@ -57,7 +57,7 @@ class SavedRun(NamedTuple):
         return has_begun or (launch.includes(self.record.launch) and self.record.number == launch.number)
 
     def has_command_of(self, launch: LaunchInfo) -> bool:
-        return self.record.command == launch.command
+        return self.record.command == launch.command and self.record.allows_seed(launch.seed)
 
 
 def decide(

@@ -72,6 +72,16 @@ def _check_data(position: Position, data: str, source: str) -> None:
         )
 
 
+def _check_seed(position: Position, seed: int | None, source: str) -> None:
+    record = position.record
+    if record is not None and not record.allows_seed(seed):
+        raise ConfigError(
+            f"Cannot resume from {source}: its run has the seed {record.seed}, but this launch has {seed}, "
+            f"which could split the data differently. Pass --seed {record.seed} to `frogzmq run` to continue "
+            "that run, or --new to begin another."
+        )
+
+
 def read_saved_run(directory: Path) -> SavedRun | None:
     """Describe the newest checkpoint in a directory. One that is damaged has an empty record."""
     files = CheckpointFiles(directory)
@@ -112,11 +122,14 @@ def find_start(
     initial: Position,
     checkpoint: Checkpoint | None,
     interrupted: Position | None,
+    *,
+    seed: int | None = None,
 ) -> Start:
     """Load the checkpoint, if there is one.
 
     ``setup`` describes the script. ``initial`` is the position of its own state, and describes its data.
     ``interrupted`` is the position of an earlier loop of the same ``Team``, whose state is still in memory.
+    ``seed`` is that of ``--team``.
     """
     data = initial.data
     if interrupted is not None and interrupted.step:
@@ -139,6 +152,7 @@ def find_start(
 
         messages = [Log(text) for text in state.resume(restore_keys(content.value, state.read()), source)]
         return Start(_initial_position(state, setup, initial), imported=True, messages=messages)
+    _check_seed(content.position, seed, source)
     _check_data(content.position, data, source)
     warnings = state.resume(content.value, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})
