@@ -135,6 +135,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "different seeds. Launchers set this.",
         "none",
     ),
+    "FROGZMQ_HAS_TURN": (
+        "A member sets this while it is its turn to prepare data, so that its child processes do not wait "
+        "for it.",
+        "none",
+    ),
     "FROGZMQ_MAX_MEMORY": (
         "The memory that `load_model` may use for weights on this machine: one size for the training device, "
         "such as `8GiB`, or sizes by GPU index and `cpu`, such as `0=8GiB,cpu=24GiB`. If the script also "
@@ -171,6 +176,7 @@ JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 LAUNCH_VARIABLE = "FROGZMQ_LAUNCH"
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
+TURN_VARIABLE = "FROGZMQ_HAS_TURN"
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
 GPU_INDICES_VARIABLE = "FROGZMQ_GPU_INDICES"
 MEMORY_SHARE_VARIABLE = "FROGZMQ_MEMORY_SHARE"

@@ -31,6 +31,7 @@ def patches(hooks: Hooks) -> dict[str, Patch]:
         "lightning_fabric.utilities.seed": seed.patch_lightning,
         # Before the program counts its GPUs. A script may also import this module before torch.
         _LAUNCHERS: lambda module: module.hide_launcher(),
+        "accelerate.state": _patch_accelerate,
         "transformers.training_args": _patch_training_arguments,
         "transformers.trainer": partial(_patch_trainer, hooks),
         "lightning.pytorch.trainer.trainer": partial(_patch_lightning, hooks),
@@ -65,6 +66,12 @@ def _patch_torch(seed: ProcessSeed, torch: Any) -> None:
     torch.distributed.init_process_group = init_process_group
     import_module(_LAUNCHERS)
     seed.patch_torch(torch)
+
+
+def _patch_accelerate(module: Any) -> None:
+    from frogzmq.integrations.turns import patch_main_process_first
+
+    patch_main_process_first(module.PartialState)
 
 
 def _patch_training_arguments(module: Any) -> None:

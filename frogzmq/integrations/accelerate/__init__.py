@@ -5,11 +5,15 @@ Importing this module hides a launcher's ranks, so that Accelerate creates no pr
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from frogzmq.integrations.launchers import hide_launcher
+from frogzmq.integrations.turns import patch_main_process_first
 from frogzmq.integrations.versions import require_version
 
 require_version("accelerate", (1, 16), "accelerate")
 hide_launcher()
+patch_main_process_first(import_module("accelerate.state").PartialState)
 
 from frogzmq.integrations.accelerate.accelerator import TeamAccelerator  # noqa: E402  needs the checks above
 

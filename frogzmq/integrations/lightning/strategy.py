@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache, partial
 from importlib import import_module
 from typing import Any
@@ -25,6 +25,7 @@ from frogzmq.integrations.lightning.packages import (
     require_lightning,
 )
 from frogzmq.integrations.options import TeamOptions
+from frogzmq.integrations.turns import take_turn
 from frogzmq.streaming.omitted import omit_streamed, restore_streamed
 from frogzmq.team.team import Team
 
@@ -32,6 +33,7 @@ _REPLACED_METHODS = (
     "_configure_launcher",
     "setup_environment",
     "setup",
+    "on_exception",
     "training_step",
     "backward",
     "lightning_module_state_dict",
@@ -95,6 +97,7 @@ class TeamStrategy:
         self._loggers: list[LeaderLogger] = []
         self._files: list[ModelFiles] = []
         self._loop: FitLoop | None = None
+        self._turn = ExitStack()
         self.team: Team | None = None
         # The Trainer sets these two because they exist.
         self.parallel_devices: list[torch.device] = []
@@ -137,12 +140,21 @@ class TeamStrategy:
             for logger in self._loggers:
                 logger.restrict()
             trainer.fit_loop.run = partial(self._fit, trainer, ConfigFiles(trainer))
+        is_overridden = lookup(trainer, "utilities.model_helpers.is_overridden")
+        if any(is_overridden("prepare_data", owner) for owner in (trainer.datamodule, self.lightning_module)):
+            # The turn also covers the `setup` hooks, which read files that the next member may write again.
+            self._turn.enter_context(take_turn("prepare_data()"))
+
+    def on_exception(self, exception: BaseException) -> None:
+        self._turn.close()
+        self._base.on_exception(exception)
 
     def _resumes_in_place_of(self, path: Any) -> bool:
         """Return whether the team's checkpoint replaces this file, which the trainer is about to load."""
         return requeue.is_hpc_checkpoint(path)
 
     def setup(self, trainer: Any) -> None:
+        self._turn.close()
         if trainer.state.fn == "fit":
             checks.check_trainer(trainer)
             record_with_adapters(self.lightning_module)

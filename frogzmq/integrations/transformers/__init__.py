@@ -10,6 +10,7 @@ A DDP script that needs only `load_model` or `merge_adapter` imports them after 
 from __future__ import annotations
 
 import os
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -18,6 +19,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import hide_launcher
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.transformers.devices import limit_arguments_to_one_gpu
+from frogzmq.integrations.turns import patch_main_process_first
 from frogzmq.integrations.versions import require_version
 
 __all__ = ["load_model", "merge_adapter", "prepare_trainer"]
@@ -25,6 +27,9 @@ __all__ = ["load_model", "merge_adapter", "prepare_trainer"]
 require_version("transformers", (5, 6), "transformers")
 hide_launcher()
 limit_arguments_to_one_gpu()
+patch_main_process_first(import_module("transformers.training_args").TrainingArguments)
+if find_spec("accelerate") is not None:
+    patch_main_process_first(import_module("accelerate.state").PartialState)
 
 TrainerType = TypeVar("TrainerType")
 

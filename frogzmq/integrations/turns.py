@@ -1,0 +1,91 @@
+"""Lets the members on one machine take turns in the code that downloads or prepares their data.
+
+The frameworks run such code on the first rank while the others wait at a barrier. In a team, every member is
+the first rank, and another one may start late or never, so a lock replaces the barrier.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, wraps
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from filelock import FileLock, Timeout
+
+from frogzmq.client.launches import LaunchInfo
+from frogzmq.config import TURN_VARIABLE, WORKER_JOB_VARIABLE, environment, mutable_environment
+from frogzmq.errors import DeadlineExceeded
+from frogzmq.logs import log_routine
+from frogzmq.runtime import directories
+from frogzmq.team.schedule import name_of
+
+logger = logging.getLogger(__name__)
+
+QUIET_WAIT_S = 5.0
+TURN_TIMEOUT_S = 12 * 3600.0
+
+
+def _lock_path() -> Path:
+    """Return the lock of a worker's job, or else of this machine's commands in one working directory."""
+    env = environment()
+    if job := env.get(WORKER_JOB_VARIABLE):
+        return Path(job, "turn.lock")
+    launch = LaunchInfo.inherited()
+    project = launch.directory if launch else os.getcwd()
+    return directories.create(*directories.locate_identity(env)) / f"turn-{name_of(project)[:12]}.lock"
+
+
+def _acquire(lock: FileLock, what: str) -> None:
+    try:
+        lock.acquire(timeout=QUIET_WAIT_S)
+        return
+    except Timeout:
+        log_routine(logger, "%s is waiting until another member on this machine has prepared its data.", what)
+    try:
+        lock.acquire(timeout=TURN_TIMEOUT_S)
+    except Timeout:
+        raise DeadlineExceeded(
+            f"{what} has waited {TURN_TIMEOUT_S / 3600:g} hours for another member on this machine to "
+            "prepare its data. Check that member's output, or prepare the data before the launch."
+        ) from None
+
+
+@contextmanager
+def take_turn(what: str) -> Iterator[None]:
+    """Keep the other local members out of such blocks. Nested blocks and child processes share the turn."""
+    env = mutable_environment()
+    has_barrier = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+    if has_barrier or TURN_VARIABLE in env:
+        yield
+        return
+    lock = FileLock(_lock_path())
+    _acquire(lock, what)
+    env[TURN_VARIABLE] = "1"
+    try:
+        yield
+    finally:
+        env.pop(TURN_VARIABLE, None)
+        lock.release()
+
+
+def _in_turn(stock: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(stock)
+    @contextmanager
+    def in_turn(*args: Any, **kwargs: Any) -> Iterator[None]:
+        with take_turn(f"{stock.__name__}()"), stock(*args, **kwargs):
+            yield
+
+    return in_turn
+
+
+@cache
+def patch_main_process_first(owner: type) -> None:
+    """Make members take turns in these blocks of ``TrainingArguments`` or Accelerate's ``PartialState``."""
+    for name in ("main_process_first", "local_main_process_first"):
+        if hasattr(owner, name):
+            setattr(owner, name, _in_turn(getattr(owner, name)))
