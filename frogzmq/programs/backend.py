@@ -11,6 +11,7 @@ from typing import Any
 
 from frogzmq.backend import NAME, lone_ranks
 from frogzmq.backend.register import register
+from frogzmq.programs.best_model import patch_trainer
 from frogzmq.programs.imports import Patch
 from frogzmq.programs.refusals import refuse
 
@@ -78,4 +79,8 @@ def _patch_accelerate(module: Any) -> None:
         os.environ["ACCELERATE_USE_CPU"] = "true"
 
 
-PATCHES: dict[str, Patch] = {"torch": _patch_torch, "accelerate.state": _patch_accelerate}
+PATCHES: dict[str, Patch] = {
+    "torch": _patch_torch,
+    "accelerate.state": _patch_accelerate,
+    "transformers.trainer": patch_trainer,
+}
