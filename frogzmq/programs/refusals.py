@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
-from frogzmq.errors import ConfigError
+from frogzmq.errors import ConfigError, Mismatch
 
 EXIT_REFUSED = 2
 
@@ -21,10 +21,10 @@ def refuse(text: str) -> NoReturn:
 
 @contextmanager
 def refusing_unsupported() -> Iterator[None]:
-    """Report a ``ConfigError`` without the traceback, which shows only code that the user has not written."""
+    """Report a refusal without the traceback, which shows only code that the user has not written."""
     try:
         yield
-    except ConfigError as error:
+    except (ConfigError, Mismatch) as error:
         refuse(str(error))
 
 

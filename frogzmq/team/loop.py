@@ -191,16 +191,27 @@ class TrainingLoop(ABC):
         assert plan.options.launch is not None
         launch = current_launch(plan.options.launch.name)
         seed_setting = {} if launch.seed is None else {"--seed": str(launch.seed)}
+        probe = self.source.probe()
         setup = make_setup(
             seed_setting | plan.settings,
-            self.source.probe(),
+            probe.stable,
             seed,
             secrets.token_hex(RUN_ID_BYTES),
+            augmented=probe.augmented,
             training_id=launch.training_id,
             is_new=launch.choice is RunChoice.NEW,
         )
         limits = plan.epochs, plan.steps or UNBOUNDED_END
-        return RunPlan(setup, data, limits, plan.interrupted, plan.initial, plan.batcher.describe(), launch)
+        return RunPlan(
+            setup,
+            data,
+            limits,
+            plan.interrupted,
+            plan.initial,
+            plan.batcher.describe(),
+            launch,
+            is_probed=bool(self.source.length),
+        )
 
     def run(self) -> Generator[Any, None, None]:
         """Join the team, yield this member's batches, and leave."""

@@ -25,6 +25,7 @@ from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request,
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
 from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
+from frogzmq.team.protocol.samples import doubt_about_samples
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
@@ -64,6 +65,7 @@ class RunPlan:
         interrupted: The position of an earlier loop whose state is still in memory.
         initial: The position of the script's own state.
         launch: The launch that it is a part of. It is empty for a member that is not in a ``Team``.
+        is_probed: Whether the setup is meant to have fingerprints of the samples.
     """
 
     setup: Setup
@@ -73,6 +75,7 @@ class RunPlan:
     initial: Position = field(default_factory=Position)
     batching: Batching = field(default_factory=Batching)
     launch: LaunchInfo = field(default_factory=LaunchInfo)
+    is_probed: bool = False
 
 
 class TeamMember:
@@ -135,6 +138,7 @@ class TeamMember:
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
         self._has_begun = False
+        self._logged_doubts: set[str] = set()
         self._retried_internal_error = False
         self.exchange_s = 0.0
         self.finishers: list[MemberInfo] = []
@@ -259,6 +263,18 @@ class TeamMember:
     # ---------------------------------------------------------------------------------------- reports
     def notify(self, event: events.Event) -> None:
         self._apply(self._driver.dispatch(event))
+
+    def log_doubt(self, text: str) -> None:
+        """Log a warning about the members' data, unless it has been logged."""
+        if text not in self._logged_doubts:
+            self._logged_doubts.add(text)
+            self.log(text)
+
+    def report_other_stream(self) -> None:
+        """Warn that this member's stream differs from that of the run's earlier steps."""
+        if not self._training.has_other_stream:
+            self._training.has_other_stream = True
+            self._warn_about_changes(will_train=True)
 
     def announce_loading(self, samples: LoadingSamples) -> None:
         """Tell the peer what is being loaded, so that the team learns of it even after a crash."""
@@ -387,7 +403,18 @@ class TeamMember:
             if not (is_recoverable(error) or isinstance(error, DeadlineExceeded)):
                 raise
             return events.GroupFailed(str(error))
+        if self._plan.is_probed and view.rank == 0:
+            self._compare_samples(view)
         return events.GroupFormed()
+
+    def _compare_samples(self, view: View) -> None:
+        with self._driver.lock:
+            known = self._machine.roster.setups
+            others = [member for member in view.members[1:] if not known.missing(member.beat.experiment)]
+            setups = {str(member): known.get(member.beat.experiment.setup) for member in others}
+        for name, setup in setups.items():
+            if text := doubt_about_samples(self._plan.setup, setup, name):
+                self.log_doubt(text)
 
     def _run_exchange(self, view: View, exchange: ExchangeFunction) -> Completion:
         try:

@@ -51,7 +51,11 @@ class Setup(WireModel):
 
     settings: dict[Name, Name] = Field(default={})  #: Values as text, by field name. They must be equal.
     probe: dict[Name, list[float]] = Field(default={})
-    """Fingerprints of a few samples, by name. They must be equal within a tolerance."""
+    """Fingerprints of a few samples, or of their fields that are not random, by name. They must be equal
+    within a tolerance.
+    """
+    augmented: dict[Name, list[float]] = Field(default={})
+    """Fingerprints of the random fields under a fixed seed. A difference gives only a warning."""
     seed: U63 = 0  #: The seed of the script's random number generator. It is not compared.
     run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
     training_id: Name = ""  #: The launch's ID and this training run's number. Empty if unknown.
@@ -82,6 +86,8 @@ class Position(WireModel):
     """Only in a checkpoint: the ``(epochs, steps)`` limits of a run that ``Team.stop()`` ended."""
     bad_samples: BadSamples = Field(default=[])  #: Only in a checkpoint.
     record: CheckpointRecord | None = None  #: In a checkpoint, and in a state that was loaded from one.
+    stream_digest: U63 | None = None
+    """A digest of the labels and token ids that a stream has yielded before the last range of ``pool``."""
 
     @property
     def run_id(self) -> str:
@@ -197,6 +203,7 @@ class StepReport(MetricsModel):
     """What each member sends to all other members in every step, besides its gradient."""
 
     check: U63  #: Digest of the position after the step and of the sampler's order. It must be equal on all.
+    stream_digest: U63 | None = None  #: As in a ``Position``, up to the step's last sample.
     speed: PerSecond  #: Samples per second; 0 if unknown.
     pace: StreamingPace | None = None  #: If it is set, the plans follow it instead of ``speed``.
     step_s: float = 0.0  #: The duration of its previous step; 0 if there is none.

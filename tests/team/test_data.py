@@ -309,7 +309,7 @@ def test_prefetching_recovers_from_short_and_wrong_forecasts(source_for):
 def test_the_spawn_start_method_works(source_for):
     source = source_for(range(100), num_workers=1, multiprocessing_context="spawn")
     assert source.load(request(7), requests([8])).tolist() == [7]
-    assert source.probe() == source_for(range(100)).probe() != {}
+    assert source.probe().stable == source_for(range(100)).probe().stable != {}
 
 
 HANGING_PROBE = """
@@ -323,7 +323,7 @@ class Hanging(list):
 
 if __name__ == "__main__":
     options = {"num_workers": 1, "multiprocessing_context": "forkserver"}
-    make_source(Hanging(range(9)), 0, False, options).probe()
+    make_source(Hanging(range(9)), 0, False, options).probe().stable
 """
 
 
@@ -380,7 +380,7 @@ def test_testing_fatal_samples_does_not_disturb_the_loader(source_for, monkeypat
     assert source.in_flight() == [request(1), request(2)]
     assert source.load(request(1), iter(())).tolist() == [1]
     assert not source.worker_died()
-    assert list(source.probe()) == ["dataset[67]", "dataset[89]"]
+    assert list(source.probe().stable) == ["dataset[67]", "dataset[89]"]
 
 
 @pytest.mark.integration
@@ -404,14 +404,14 @@ def test_samples_are_inspected_in_an_initialized_worker(source_for):
 
     source = source_for(Dataset(None), num_workers=1, worker_init_fn=open_files)
     assert source.is_loadable(0, 3)
-    assert len(source.probe()) == 4
+    assert len(source.probe().stable) == 4
 
 
 @pytest.mark.integration
 def test_a_failing_worker_init_fn_is_not_blamed_on_samples(source_for):
     source = source_for(range(100), num_workers=1, worker_init_fn=lambda worker_id: 1 / 0)
     assert source.is_loadable(0, 3)
-    assert source.probe() == {}
+    assert source.probe().stable == {}
 
 
 # Fingerprints
@@ -486,10 +486,15 @@ def test_precision_paths_and_unknown_objects_are_ignored():
 
 
 def test_the_probe_is_independent_of_the_order(source_for):
-    probe = source_for(range(100)).probe()
+    probe = source_for(range(100)).probe().stable
     assert list(probe) == ["dataset[13]", "dataset[41]", "dataset[67]", "dataset[89]"]
-    assert source_for(range(100), seed=4, sampler=[1, 2]).probe() == probe
-    assert source_for(range(3)).probe() == source_for([]).probe() == source_for(Stream()).probe() == {}
+    assert source_for(range(100), seed=4, sampler=[1, 2]).probe().stable == probe
+    assert (
+        source_for(range(3)).probe().stable
+        == source_for([]).probe().stable
+        == source_for(Stream()).probe().stable
+        == {}
+    )
 
 
 @pytest.mark.parametrize(
@@ -500,7 +505,7 @@ def test_a_rarely_augmented_dataset_is_not_probed(source_for, uniform):
     seed_generators(1)
     expected = draw()
     seed_generators(1)
-    assert source.probe() == {}
+    assert source.probe().stable == {}
     assert draw() == expected
 
 

@@ -99,7 +99,7 @@ def test_another_experiment_is_refused_with_the_field_and_both_values(
         ({"dtype": torch.float64}, "model dtypes is float64 here, but float32 there"),
         ({"bias_lr": 0.5}, "optimizer.param_groups[1].lr is 0.5 here, but 0.01 there"),
         ({"team": {"config": {"dropout": 0.2, "name": "base"}}}, "dropout is 0.2 here, but 0.1 there"),
-        ({"offset": 1.0}, "is a different sample, with the summary statistics"),
+        ({"offset": 1.0}, "the data differs in dataset[4]. The likely causes are"),
         ({"samples": 30}, "30 samples with seed 0 here, but 32 samples with seed 0 there"),
         ({"exchange": "quantized"}, "exchange is QuantizedState(bits=8) here"),
     ]

@@ -34,7 +34,7 @@ class Dataset:
 
 def probe(dataset, **options):
     with closing(make_source(dataset, 0, False, options)) as source:
-        return source.probe()
+        return source.probe().stable
 
 
 @pytest.mark.integration
@@ -89,7 +89,7 @@ class Dataset:
         threading.Event().wait()
 
 member_pid = os.getpid()
-make_source(Dataset(), 0, False, {"num_workers": 1}).probe()
+make_source(Dataset(), 0, False, {"num_workers": 1}).probe().stable
 """
 
 

@@ -18,6 +18,13 @@ class BatchRequest(NamedTuple):
     seed: int  # seeds the global generators of the DataLoader worker that loads the batch
 
 
+class SampleProbe(NamedTuple):
+    """The fingerprints that members compare when they meet, by name."""
+
+    stable: dict[str, list[float]]  # of samples or fields that are equal under any seed
+    augmented: dict[str, list[float]]  # of fields that are equal only under the same seed
+
+
 class Source(Protocol):
     """Turns positions in an epoch's sample order into batches."""
 
@@ -55,8 +62,14 @@ class Source(Protocol):
     def is_loadable(self, epoch: int, *positions: int) -> bool:
         """Return whether the samples can be loaded, and collated into one batch."""
 
-    def probe(self) -> dict[str, list[float]]:
-        """Return fingerprints of a few samples, or nothing if the dataset is random or a stream."""
+    def probe(self) -> SampleProbe:
+        """Return fingerprints of a few samples, or none for a stream."""
+
+    def stream_digest(self, end: int) -> int | None:
+        """Return a digest of a stream's labels and token ids before a position that the current step needs.
+
+        Return None if there are none, and for a map-style dataset.
+        """
 
     def close(self) -> None:
         """Stop the workers and release buffered samples. The source cannot be used afterward."""

@@ -24,6 +24,8 @@ _LENGTH = 16
 _HASH_LENGTH = 3
 _MAX_ARRAYS = 3  # only the largest continuous arrays are summarized
 _MAX_DEPTH = 8  # of nested containers
+_FIELD_DEPTH = 2  # as in (image, {"boxes": ..., "labels": ...})
+_KEY_CHARS = 64
 _MAX_ELEMENTS = 1 << 20  # larger continuous arrays are subsampled
 _MIN_MEDIA_ELEMENTS = 192  # larger arrays may come from a lossy decoder
 _BLOCKS = 64
@@ -69,6 +71,29 @@ def fingerprint(sample: Any) -> list[float]:
     for array in largest:
         numbers += _summarize(array, (_LENGTH - _HASH_LENGTH) // len(largest))
     return numbers
+
+
+def field_fingerprints(sample: Any, name: str = "", depth: int = _FIELD_DEPTH) -> dict[str, list[float]]:
+    """Return the fingerprint of each comparable field of a sample, by a name such as ``['labels']``."""
+    fields = _fields(sample) if depth else {}
+    if not fields:
+        numbers = fingerprint(sample)
+        return {name: numbers} if numbers else {}
+    found: dict[str, list[float]] = {}
+    for accessor, value in fields.items():
+        found |= field_fingerprints(value, name + accessor, depth - 1)
+    return found
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    if isinstance(value, Mapping):
+        return {f"[{str(key)[:_KEY_CHARS]!r}]": value[key] for key in value}
+    is_record = isinstance(value, list) and not all(map(np.isscalar, value))  # unlike a list of token ids
+    if is_record or isinstance(value, tuple):
+        return {f"[{index}]": item for index, item in enumerate(value)}
+    if dataclasses.is_dataclass(value):
+        return {f".{field.name}": getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return {}
 
 
 def _leaves(value: Any, depth: int) -> Iterator[bytes | float | Array]:

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import TensorDataset
 
-from frogzmq.team.data.base import BatchRequest, Source
-from frogzmq.team.data.inspection import SampleInspector, Verdict, probe_indices
+from frogzmq.team.data.base import BatchRequest, SampleProbe, Source
+from frogzmq.team.data.inspection import (
+    SampleInspector,
+    Verdict,
+    field_probe_indices,
+    probe_fields,
+    probe_indices,
+)
 from frogzmq.team.data.loaders import BatchLoader
 from frogzmq.team.data.orders import Indices, SampleOrder
-from frogzmq.team.data.sandbox import InspectorProcess, StartupError
+from frogzmq.team.data.sandbox import InspectorProcess, Result, StartupError
 from frogzmq.team.schedule import Spans
 from frogzmq.wire.team import Position
 
@@ -23,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 SLOW_PROBE_S = 10.0
 _SLOW_PROBE_MESSAGE = (
-    "Still loading the samples %s, to compare the dataset with other members'. This process joins the team "
+    "Still loading dataset[%d], to compare the dataset with other members'. This process joins the team "
     "afterward. If this persists, check the dataset's storage."
 )
 
@@ -38,6 +44,7 @@ class IndexedSource(Source):
         dataloader = self._loader.dataloader
         self._inspector = SampleInspector(dataset, dataloader.collate_fn)
         self._sandbox = InspectorProcess(dataloader) if dataloader.num_workers else None
+        self._probed_index = 0
         self.length = order.length
         self.expected_length = order.length
         self.description = order.description
@@ -79,33 +86,44 @@ class IndexedSource(Source):
         except (ChildProcessError, TimeoutError):
             return False
 
-    def probe(self) -> dict[str, list[float]]:
-        fingerprints = {}
-        indices = probe_indices(len(self._dataset))
+    def stream_digest(self, end: int) -> None:
+        return None
+
+    def probe(self) -> SampleProbe:
         # A load in this process cannot be interrupted, so a hang can only be reported.
-        timer = threading.Timer(SLOW_PROBE_S, logger.warning, (_SLOW_PROBE_MESSAGE, indices))
+        timer = threading.Timer(SLOW_PROBE_S, lambda: logger.warning(_SLOW_PROBE_MESSAGE, self._probed_index))
         timer.start()
         try:
-            for index in indices:
-                result = self._fingerprint(index)
-                if result is Verdict.RANDOM:
-                    return {}
-                if isinstance(result, list):
-                    fingerprints[f"dataset[{index}]"] = result
+            return self._probe_samples()
         except (StartupError, TimeoutError):
-            return {}
+            return SampleProbe({}, {})
         finally:
             timer.cancel()
             timer.join()
             if self._sandbox is not None:
                 self._sandbox.stop()  # most runs never need this copy of the dataset again
-        return fingerprints
 
-    def _fingerprint(self, index: int) -> list[float] | Verdict:
+    def _probe_samples(self) -> SampleProbe:
+        fingerprints = {}
+        for index in probe_indices(len(self._dataset)):
+            result = self._inspect(SampleInspector.fingerprint, index)
+            if result is Verdict.RANDOM:
+                return self._probe_fields()
+            if isinstance(result, list):
+                fingerprints[f"dataset[{index}]"] = result
+        return SampleProbe(fingerprints, {})
+
+    def _probe_fields(self) -> SampleProbe:
+        indices = field_probe_indices(len(self._dataset))
+        results = [self._inspect(SampleInspector.load_fields, index) for index in indices]
+        return probe_fields([result for result in results if not isinstance(result, Verdict)])
+
+    def _inspect(self, method: Callable[[SampleInspector, int], Result], index: int) -> Result | Verdict:
+        self._probed_index = index
         if self._sandbox is None:
-            return self._inspector.fingerprint(index)
+            return method(self._inspector, index)
         try:
-            return self._sandbox.call(SampleInspector.fingerprint, index)
+            return self._sandbox.call(method, index)
         except ChildProcessError:
             return Verdict.UNUSABLE
 

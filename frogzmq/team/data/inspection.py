@@ -6,14 +6,15 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.utils.data import get_worker_info
 
-from frogzmq.team.data.fingerprints import fingerprint
-from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
+from frogzmq.team.data.base import SampleProbe
+from frogzmq.team.data.fingerprints import field_fingerprints, fingerprint
+from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators, seed_generators
 
 # Different subsets of one dataset often share their first, middle or last sample.
 _PROBED_PERCENTILES = (13, 41, 67, 89)
@@ -22,6 +23,12 @@ _PROBED_PERCENTILES = (13, 41, 67, 89)
 _MIN_LOADS = 3
 _MAX_LOADS = 32
 _REPEAT_BUDGET_S = 0.05  # per sample
+
+# A label says little about its sample, so a random dataset is compared in more samples, with fewer numbers.
+_RANDOM_SAMPLES = 16
+_NUMBERS_PER_FIELD = 8
+_MAX_FIELDS = 4  # of each kind
+_GOLDEN_RATIO = 0.6180339887  # spreads indices without a period, which the labels could share
 IGNORE_INDEX = -100  # the default ignore_index of torch's loss functions
 
 
@@ -37,6 +44,37 @@ def probe_indices(dataset_length: int) -> list[int]:
     last = dataset_length - 1
     indices = {dataset_length * percentile // 100 for percentile in _PROBED_PERCENTILES}
     return sorted(indices - {0, last // 2, dataset_length // 2, last})
+
+
+def field_probe_indices(dataset_length: int) -> list[int]:
+    """Return the indices of the samples whose fields members compare if the dataset is random."""
+    fractions = [number * _GOLDEN_RATIO % 1 for number in range(1, _RANDOM_SAMPLES + 1)]
+    return sorted({int(fraction * dataset_length) for fraction in fractions})
+
+
+class FieldLoads(NamedTuple):
+    """The fingerprints of a sample's fields in three loads."""
+
+    first: dict[str, list[float]]
+    other_seed: dict[str, list[float]]
+    same_seed: dict[str, list[float]]
+
+
+def probe_fields(samples: list[FieldLoads]) -> SampleProbe:
+    """Combine each field's fingerprints. A field that varies in one sample counts as random in all."""
+    probe = SampleProbe({}, {})
+    fields = {field for sample in samples for field in sample.first}
+    for field in sorted(fields, key=lambda field: ("label" not in field, len(field), field)):
+        if any(sample.first.get(field) != sample.same_seed.get(field) for sample in samples):
+            continue  # it depends on a generator that the team cannot seed
+        is_stable = all(sample.first.get(field) == sample.other_seed.get(field) for sample in samples)
+        fingerprints = probe.stable if is_stable else probe.augmented
+        if len(fingerprints) < _MAX_FIELDS:
+            rows = [sample.first.get(field, [])[:_NUMBERS_PER_FIELD] for sample in samples]
+            # With the count in the name, a sample that fails to load on one member is not a difference.
+            name = f"dataset[i]{field} (compared in {len(samples)} samples)"
+            fingerprints[name] = [round(number, 3) for row in rows for number in row]
+    return probe
 
 
 def _set_worker_seed(seed: int) -> None:
@@ -90,6 +128,21 @@ class SampleInspector:
             if fingerprint(self._fetch(index)) != first:
                 return Verdict.RANDOM
         return first or Verdict.UNUSABLE
+
+    def load_fields(self, index: int) -> FieldLoads | Verdict:
+        """Fingerprint the fields of a random sample in epoch 0, with seeds that are equal on all members."""
+        with self._inspecting(0, index):
+            try:
+                return FieldLoads(*(self._fields_with_seed(index, seed) for seed in (0, 1, 0)))
+            except Exception:
+                return Verdict.UNUSABLE
+
+    def _fields_with_seed(self, index: int, seed: int) -> dict[str, list[float]]:
+        seed_generators(derive_seed("fields", index, seed))
+        _set_worker_seed(seed)
+        batch = self._fetch(index)
+        is_list_of_samples = isinstance(batch, list) and len(batch) == 1  # __getitems__ may collate them
+        return field_fingerprints(batch[0] if is_list_of_samples else batch)
 
     @contextmanager
     def _inspecting(self, epoch: int, index: int) -> Iterator[None]:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
-from frogzmq.team.data.base import BatchRequest, Source
+from frogzmq.team.data.base import BatchRequest, SampleProbe, Source
+from frogzmq.team.data.labels import encode_labels
 from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
 from frogzmq.team.schedule import Spans, positions
 from frogzmq.wire.team import Position
+
+# Digests cover the first samples of an epoch, and then one in each interval. Checkpoints store them.
+_DIGESTED_FIRST_SAMPLES = 256
+_DIGEST_INTERVAL = 17
 
 
 class StreamSource(Source):
@@ -36,6 +42,8 @@ class StreamSource(Source):
         self._generator_states = GeneratorStates.capture()
         self._epoch: int | None = None
         self._buffer: dict[int, Any] = {}
+        self._digests: dict[int, int | None] = {}  # before each buffered sample
+        self._digest: int | None = None  # of all samples that were read in this epoch
         self._first_needed = 0
         self._samples_read = 0
 
@@ -46,6 +54,7 @@ class StreamSource(Source):
         if first_needed != self._first_needed:
             self._first_needed = first_needed
             self._buffer = {key: sample for key, sample in self._buffer.items() if key >= first_needed}
+            self._digests = {key: self._digests[key] for key in self._buffer}
         if self._samples_read < limit:
             self._read_until(limit)
         return min(self._samples_read, limit)
@@ -58,6 +67,8 @@ class StreamSource(Source):
             self._generator_states = GeneratorStates.capture()
         self._epoch = epoch
         self._buffer = {}
+        self._digests = {}
+        self._digest = None
         self._samples_read = 0
 
     def _read_until(self, limit: int) -> None:
@@ -67,10 +78,21 @@ class StreamSource(Source):
             for sample in islice(self._stream, limit - self._samples_read):
                 if self._samples_read >= self._first_needed:
                     self._buffer[self._samples_read] = sample
+                    self._digests[self._samples_read] = self._digest
+                self._add_to_digest(sample)
                 self._samples_read += 1
         finally:
             self._generator_states = GeneratorStates.capture()
             outer.restore()
+
+    def _add_to_digest(self, sample: Any) -> None:
+        position = self._samples_read
+        is_covered = position < _DIGESTED_FIRST_SAMPLES or position % _DIGEST_INTERVAL == 0
+        if is_covered and (labels := encode_labels(sample)):
+            self._digest = zlib.crc32(labels, self._digest or 0)
+
+    def stream_digest(self, end: int) -> int | None:
+        return self._digest if end == self._samples_read else self._digests.get(end)
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         return positions(spans)
@@ -93,8 +115,8 @@ class StreamSource(Source):
     def is_loadable(self, epoch: int, *positions: int) -> bool:
         return True
 
-    def probe(self) -> dict[str, list[float]]:
-        return {}  # reading from a stream can change what it yields later
+    def probe(self) -> SampleProbe:
+        return SampleProbe({}, {})  # reading from a stream can change what it yields later
 
     def close(self) -> None:
         self._stream = iter(())

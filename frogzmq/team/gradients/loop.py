@@ -33,6 +33,7 @@ from frogzmq.team.metrics import monitor
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
+from frogzmq.team.protocol.samples import LIKELY_CAUSES, NOT_COMPARED, digests_differ
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content
@@ -382,18 +383,20 @@ class GradientLoop(TrainingLoop):
             )
         return self._exchange
 
-    def _run_exchange(self, skipped: bool) -> Content:
+    def _run_exchange(self, skipped: bool) -> Content | None:
         steps = self._view_steps
         assert steps is not None
         self._timer.start_exchange()
         position = self.position
         after = schedule.advance(position, steps.view.id, steps.assigned, self._selector.epoch_size(position))
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
+        ends = [position.pool[-1][0], *(end for spans in steps.assigned for _, end in spans)]
         contributed = self._contributed(skipped)
         has_probe = after.step % PROBE_INTERVAL_STEPS == 0
         probe = self._replica.probe() if has_probe else Probe([], [])
         fields = {
             "check": check,
+            "stream_digest": self.source.stream_digest(max(ends)),
             "speed": self._timer.speed,
             "pace": self._timer.pace,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
@@ -409,10 +412,16 @@ class GradientLoop(TrainingLoop):
             "may_follow": self.member.may_follow,
         }
         exchanged = self._start_exchange(skipped).finish(steps.gatherers[has_probe], fields)
+        if not self.source.length:
+            if not self._labels_agree(steps, exchanged.reports):
+                return None  # the step is repeated without the members that differ
+            digest = exchanged.reports[0].stream_digest if after.epoch == position.epoch else None
+            after = after.model_copy(update={"stream_digest": digest})
         if any(report.check != check for report in exchanged.reports):
             raise Mismatch(
                 f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
-                "the same dataset on all members, and a sampler whose order depends only on its seed."
+                "the same dataset on all members, and a sampler whose order depends only on its seed. "
+                + LIKELY_CAUSES
             )
         if exchanged.weight and not exchanged.reports[steps.view.rank].finite:
             self._loss_scaling.back_off()
@@ -424,6 +433,21 @@ class GradientLoop(TrainingLoop):
             steps.speedup.record(work, exchanged.reports)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return Content(after, result)
+
+    def _labels_agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
+        """Return whether all members have the leader's stream. Raise ``Mismatch`` if this one has another."""
+        digests = [report.stream_digest for report in reports]
+        if digests_differ(digests[0], digests[steps.view.rank]):
+            raise Mismatch(
+                f"This process does not match the team of {steps.names[0]}: its iterable dataset yields "
+                f"other labels or token ids, so samples would be missed or repeated. {LIKELY_CAUSES}"
+            )
+        if None in digests and len(digests) > 1 and steps.view.rank == 0:
+            self.member.log_doubt(NOT_COMPARED)
+        position = self.position
+        if digests_differ(position.stream_digest, self.source.stream_digest(position.pool[-1][0])):
+            self.member.report_other_stream()
+        return not any(digests_differ(digests[0], digest) for digest in digests)
 
     def _inspect_reports(
         self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe

@@ -10,7 +10,7 @@ from frogzmq.client.launches import JournalEntry, LaunchInfo, append_to_journal,
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.launch.slurm import slurm_command_id, slurm_launch_id
-from frogzmq.team.protocol.setups import have_same_samples
+from frogzmq.team.protocol.samples import have_same_samples
 from frogzmq.team.setup.fields import config_changes
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
@@ -50,6 +50,7 @@ class Training:
 
     def __init__(self, launch: LaunchInfo, setup: Setup, checkpoint: Path | None) -> None:
         self.launch = launch
+        self.has_other_stream = False  # than the run's earlier steps, which shows only when it is read
         self._setup = setup
         self._checkpoint = checkpoint
         self._loaded: CheckpointRecord | None = None
@@ -76,12 +77,12 @@ class Training:
 
     def changes(self, position: Position) -> list[str]:
         """Name what differs between this launch and the earlier steps of the run at ``position``."""
-        if self._loaded is None and position.record is None:
+        if self._loaded is None and position.record is None and not self.has_other_stream:
             return []
         earlier = self._earlier(position)
         changed = [*recipes.differences(earlier.recipe, self.launch.recipe), *earlier.changed]
         if position.setup is not None:  # which a checkpoint of format 1 lacks
-            if not have_same_samples(self._setup, position.setup):
+            if self.has_other_stream or not have_same_samples(self._setup, position.setup):
                 changed.append("the samples")
             if config_changes(self._setup.settings, position.setup.settings):
                 changed.append("the config")

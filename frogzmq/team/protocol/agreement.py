@@ -20,6 +20,7 @@ from frogzmq.team.protocol.connectivity import Connectivity, clique_score
 from frogzmq.team.protocol.events import Finish, MemberInfo, View, names_of
 from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, seniority
+from frogzmq.team.protocol.samples import LIKELY_CAUSES
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, clip
@@ -64,10 +65,11 @@ def _view_row(member: MemberInfo) -> tuple[object, ...]:
 
 def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch:
     if not conflict.other_run:
+        causes = f" {LIKELY_CAUSES}" if conflict.other_samples else ""
         return Mismatch(
-            f"This process does not match the team of {member}: {conflict}. Start all members with the same "
-            "script, data and arguments, or give this experiment its own name with `frogzmq run --job NAME` "
-            "or the option job=NAME."
+            f"This process does not match the team of {member}: {conflict}.{causes} Start all members with "
+            "the same script, data and arguments, or give this experiment its own name with "
+            "`frogzmq run --job NAME` or the option job=NAME."
         )
     state = "This machine's checkpoint" if resumed else "This process's training state"
     return Mismatch(

@@ -16,14 +16,13 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from frogzmq.advice import option
+from frogzmq.team.protocol.samples import first_difference
 from frogzmq.team.schedule import name_of
 from frogzmq.text import list_some
 from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.team import Setup
 
-PROBE_ABSOLUTE_TOLERANCE = 0.01
-PROBE_RELATIVE_TOLERANCE = 0.02
 SCALE_TOLERANCE = 1e-4  # relative; the order of a sum depends on the processor and the number of threads
 ROUNDED_SCALE_TOLERANCE = 0.01  # for scales that have been rounded to bfloat16
 LISTED_DIFFERENCES = 4
@@ -49,11 +48,11 @@ _NUMBER = re.compile(r"\d+")
 
 
 def make_setup(
-    settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "", **launch: Any
+    settings: dict[str, str], probe: dict[str, list[float]], seed: int, run_id: str = "", **fields: Any
 ) -> Setup:
     """Return a setup that fits in a heartbeat. If necessary, the last settings are replaced by a digest.
 
-    ``launch`` has the fields that describe the script's launch.
+    ``fields`` has the other fields of the ``Setup``.
     """
     items = [(clip(name, NAME_CHARS), clip(value, NAME_CHARS)) for name, value in settings.items()]
     # These may differ within a run, so a digest must not cover them.
@@ -65,7 +64,7 @@ def make_setup(
         # The count is part of the name so that the digest is ignored if one torch version has more options.
         digest = {f"{OVERFLOW_PREFIX} {len(rest)} of {len(items)} settings": name_of(rest)} if rest else {}
         listed = dict(items[:kept]) | digest | separate
-        setup = Setup(settings=listed, probe=probe, seed=seed, run_id=run_id, **launch)
+        setup = Setup(settings=listed, probe=probe, seed=seed, run_id=run_id, **fields)
         if len(setup.model_dump_json().encode()) <= TEAM_SETUP_BYTES:
             return setup
         kept //= 2
@@ -178,23 +177,6 @@ def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     return []
 
 
-def _close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
-    if ours == theirs:
-        return True
-    return len(ours) == len(theirs) and all(
-        abs(a - b) <= PROBE_ABSOLUTE_TOLERANCE + PROBE_RELATIVE_TOLERANCE * max(abs(a), abs(b))
-        for a, b in zip(ours, theirs, strict=True)
-    )
-
-
-def have_same_samples(ours: Setup, theirs: Setup) -> bool:
-    return all(_close(values, theirs.probe.get(name, values)) for name, values in ours.probe.items())
-
-
-def _format_fingerprint(values: Sequence[float]) -> str:
-    return f"[{', '.join(f'{value:.3g}' for value in values)}]"
-
-
 def part_label(name: str, settings: Mapping[str, str]) -> str:
     """Return how messages refer to an argument of ``Team``, or to one of its fields.
 
@@ -224,13 +206,8 @@ def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list
         for name, value in ours.settings.items()
         if theirs.settings.get(name, value) != value and not (name in ignored or _is_frozen(name))
     ]
-    for name, values in ours.probe.items():
-        if not _close(values, theirs.probe.get(name, values)):
-            found.append(
-                f"{name} is a different sample, with the summary statistics {_format_fingerprint(values)} "
-                f"here, but {_format_fingerprint(theirs.probe[name])} there"
-            )
-            break  # one sample shows that the datasets differ
+    if name := first_difference(ours.probe, theirs.probe):
+        found.append(f"the data differs in {name}")
     return found
 
 
@@ -240,6 +217,7 @@ class Conflict:
 
     differences: list[str]
     other_run: bool  # the scripts match, but the states come from different runs
+    other_samples: bool = False
 
     def __str__(self) -> str:
         return list_some(self.differences, LISTED_DIFFERENCES, "; ")
@@ -302,7 +280,8 @@ class SetupRegistry:
         """
         found = self._compare(ours.setup, theirs.setup, ())
         if found:
-            return Conflict(found, other_run=False)
+            sample = first_difference(self._setups[ours.setup].probe, self._setups[theirs.setup].probe)
+            return Conflict(found, other_run=False, other_samples=bool(sample))
         if self._is_one_launch(ours, theirs):
             return None
         if self._refuses_earlier_run(ours, theirs) or self._refuses_earlier_run(theirs, ours):
