@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from dataclasses import replace
 
 import pytest
 from typer.testing import CliRunner
@@ -13,6 +14,8 @@ from frogzmq.cli.main import app
 from frogzmq.client.script import main_script_digest
 from frogzmq.local_launcher import launcher
 from frogzmq.programs.hooks import HOOKS_VARIABLE, Hooks
+from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
+from frogzmq.wire.runs import CheckpointRecord
 
 
 @pytest.fixture
@@ -59,6 +62,9 @@ def test_without_the_options_there_are_no_hooks(launched):
         ("--team --as-backend", "Choose one"),
         ("--exchange int8", "--exchange requires --team"),
         ("--as-backend --split-batches", "--split-batches requires --team"),
+        ("--seed 0", "--seed requires --team"),
+        ("--team --seed 4294967296", "Invalid value for '--seed'"),
+        ("--team --batches-per-step 0", "Invalid value for '--batches-per-step'"),
         ("--no-follow", "--no-follow requires --team"),
         ("--team --sync-every 5", "requires --exchange diloco"),
         ("--on all --team --checkpoint saved", "must be an absolute path on the workers"),
@@ -97,3 +103,33 @@ def test_all_advice_names_flags_that_exist(request, monkeypatch):
     named = set(re.findall(r"--[a-z-]+", " ".join(texts)))
     help_text = CliRunner().invoke(app, ["run", "--help"], env={"COLUMNS": "250"}).output
     assert {"--exchange", "--split-batches"} <= named <= set(re.findall(r"--[a-z-]+", help_text))
+
+
+def completed(spec):
+    return replace(spec, hooks=launcher._complete_hooks(spec))
+
+
+@pytest.mark.parametrize(
+    ("options", "own", "expected"),
+    [("", "", "0"), ("--as-backend", "", "0"), ("--team --seed 7", "", "7"), ("", "random", "random")],
+)
+def test_every_job_has_one_hash_seed_unless_the_user_sets_it(launched, monkeypatch, options, own, expected):
+    monkeypatch.setenv("PYTHONHASHSEED", own)
+    spec = completed(launched(f"{options} train.py"))
+    assert launcher._rank_environment(spec, None)["PYTHONHASHSEED"] == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "action"),
+    [
+        ("--seed 0 --batches-per-step 1", Action.CONTINUE),
+        ("--seed 1", Action.BEGIN),
+        ("--batches-per-step 2", Action.BEGIN),
+    ],
+)
+def test_another_seed_or_batch_is_another_run_and_team(launched, options, action):
+    specs = [completed(launched(f"--team {flags} train.py")) for flags in ("", options)]
+    first, second = map(launcher.describe_launch, specs)
+    saved = SavedRun(5, CheckpointRecord(command=first.command, seed=first.seed))
+    assert decide(second, Default.SAME_COMMAND, saved).action is action
+    assert (specs[0].job == specs[1].job) == (action is Action.CONTINUE)

@@ -137,3 +137,95 @@ def test_an_accelerate_loop_is_refused_as_a_team_and_runs_on_the_backend(frogzmq
     assert "updated" not in text
     text = frogzmq("run", "--as-backend", "--nproc-per-node", "2", "train.py").finish()
     assert text.count("updated among 2 by frogzmq") == 2
+
+
+# Another member could take the lock at once, unless this one has its turn.
+HAS_TURN = """
+def has_turn():
+    import filelock
+    from frogzmq.integrations.turns import _lock_path
+    try:
+        with filelock.FileLock(_lock_path(), timeout=0):
+            return False
+    except filelock.Timeout:
+        return True
+"""
+UNSEEDED_LIGHTNING = """
+import sys, time, torch, lightning
+
+is_stock = sys.argv[1] == "stock"
+lightning.seed_everything(3 if is_stock else None)
+classes = list(set("abcdefgh"))
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Linear(3, 8), torch.nn.BatchNorm1d(8))
+
+    def prepare_data(self):
+        assert is_stock or has_turn()
+        torch.save([(torch.randn(3), classes.index(name)) for name in "abcdefgh" * 12], "rows.pt")
+
+    def setup(self, stage):
+        assert is_stock or has_turn()
+        self.rows, _ = torch.utils.data.random_split(torch.load("rows.pt"), [76, 20])
+
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(self.rows, batch_size=4)
+
+    def training_step(self, batch, _):
+        print("computing")
+        if not is_stock:
+            team = self.trainer.strategy.team
+            while team.step == 0 and len(team._loop.member.active_members()) < 2:
+                time.sleep(0.05)
+        return torch.nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
+
+module = Module()
+accumulation = {"accumulate_grad_batches": 2} if is_stock else {}
+trainer = lightning.Trainer(max_epochs=3, barebones=True, **accumulation)
+trainer.fit(module)
+if is_stock or trainer.strategy.team.is_leader:
+    torch.save(dict(module.named_parameters()), f"{sys.argv[1]}.pt")
+"""
+MAIN_PROCESS_FIRST = """
+from accelerate import PartialState
+
+for block in (PartialState().main_process_first, PartialState().local_main_process_first):
+    with block():
+        assert has_turn()
+
+from transformers import TrainingArguments
+
+with TrainingArguments("out").main_process_first(desc="tokenizing"):
+    assert has_turn()
+assert not has_turn()
+"""
+
+
+def test_two_members_of_an_unseeded_lightning_program_match_the_stock_accumulation(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(HAS_TURN + UNSEEDED_LIGHTNING)
+    frogzmq("run", "train.py", "stock", PYTHONHASHSEED="3").finish()
+    flags = ("--seed", "3", "--batches-per-step", "2", "--nproc-per-node", "2")
+    text = frogzmq("run", "--team", *flags, "train.py", "team").finish()
+    assert "[0] computing" in text
+    assert "[1] computing" in text
+    assert "can work at a time" not in text
+    assert_same_weights(tmp_path, "team", "stock")
+
+
+@pytest.mark.table("trainers")
+def test_an_idle_member_of_a_lightning_program_names_the_flag(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(HAS_TURN + UNSEEDED_LIGHTNING)
+    text = frogzmq("run", "--team", "--nproc-per-node", "2", "train.py", "team").finish()
+    assert "To use all members, pass --batches-per-step N" in text
+    assert "enlarges the global batch" in text
+
+
+def test_a_trainer_program_takes_turns_and_refuses_batches_per_step(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(HAS_TURN + MAIN_PROCESS_FIRST + COMMON + TRAINER)
+    text = frogzmq("run", "--team", "--batches-per-step", "3", "train.py", "team").finish(2)
+    assert "multiply gradient_accumulation_steps by 3" in text

@@ -164,9 +164,12 @@ def test_of_two_streams_that_begin_together_one_is_refused(scripted, shuffled_fr
 
 
 def test_the_comparison_does_not_read_a_stream_again(scripted):
-    streams = [Stream(), Stream()]
-    scripted.run(*(partial(train, stream) for stream in streams))
-    assert [stream.iterations for stream in streams] == [1, 1]
+    def count_iterations():
+        stream = Stream()
+        train(stream)
+        return stream.iterations
+
+    assert [member.value for member in scripted.run(count_iterations, count_iterations)] == [1, 1]
 
 
 @pytest.mark.parametrize(
