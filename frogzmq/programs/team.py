@@ -12,6 +12,7 @@ from typing import Any
 from frogzmq import advice
 from frogzmq.backend import lone_ranks
 from frogzmq.errors import ConfigError
+from frogzmq.integrations.attributes import replaced
 from frogzmq.programs.hooks import Hooks
 from frogzmq.programs.imports import Patch
 from frogzmq.programs.refusals import refuse, refusing_unsupported
@@ -64,6 +65,7 @@ def _patch_torch(seed: ProcessSeed, torch: Any) -> None:
         stock_init(*args, **kwargs)
 
     torch.distributed.init_process_group = init_process_group
+    torch.distributed.is_torchelastic_launched = lambda: False  # a program would go on to read RANK
     import_module(_LAUNCHERS)
     seed.patch_torch(torch)
 
@@ -105,7 +107,9 @@ def _patch_lightning(hooks: Hooks, module: Any) -> None:
     def init(trainer: Any, **arguments: Any) -> None:
         from frogzmq.programs.lightning import with_team_strategy
 
-        with refusing_unsupported():
+        # Lightning must still see the launcher, or it would take its ranks from a surrounding Slurm job.
+        launched = replaced(sys.modules["torch.distributed"], is_torchelastic_launched=lambda: True)
+        with refusing_unsupported(), launched:
             stock_init(trainer, **with_team_strategy(hooks, arguments))
 
     module.Trainer.__init__ = init

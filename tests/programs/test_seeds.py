@@ -34,6 +34,7 @@ if __name__ == "__main__":
     found = {"main": draw(), "pools": pools, "scripts": scripts, "set": list(set("abcdefghijkl"))}
     random.seed(99)
     import torch
+    assert not torch.distributed.is_torchelastic_launched()
     found |= {"own": random.random(), "torch": torch.rand(()).item()}
     json.dump(found, open(f"{rank}.json", "w"))
 """
