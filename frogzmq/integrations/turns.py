@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, wraps
+from inspect import isfunction
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,17 @@ def _in_turn(stock: Callable[..., Any]) -> Callable[..., Any]:
             yield
 
     return in_turn
+
+
+def patch_prepare_data(data_hooks: Any) -> None:
+    """Also take turns if a program calls ``prepare_data`` of its Lightning modules itself."""
+
+    def init_subclass(cls: Any, **options: Any) -> None:
+        super(data_hooks, cls).__init_subclass__(**options)
+        if isfunction(method := vars(cls).get("prepare_data")):
+            cls.prepare_data = take_turn("prepare_data()")(method)
+
+    data_hooks.__init_subclass__ = classmethod(init_subclass)
 
 
 @cache

@@ -35,6 +35,8 @@ def patches(hooks: Hooks) -> dict[str, Patch]:
         "accelerate.state": _patch_accelerate,
         "transformers.training_args": _patch_training_arguments,
         "transformers.trainer": partial(_patch_trainer, hooks),
+        "lightning.pytorch.core.hooks": _patch_data_hooks,
+        "pytorch_lightning.core.hooks": _patch_data_hooks,
         "lightning.pytorch.trainer.trainer": partial(_patch_lightning, hooks),
         "pytorch_lightning.trainer.trainer": partial(_patch_lightning, hooks),
     }
@@ -74,6 +76,12 @@ def _patch_accelerate(module: Any) -> None:
     from frogzmq.integrations.turns import patch_main_process_first
 
     patch_main_process_first(module.PartialState)
+
+
+def _patch_data_hooks(module: Any) -> None:
+    from frogzmq.integrations.turns import patch_prepare_data
+
+    patch_prepare_data(module.DataHooks)
 
 
 def _patch_training_arguments(module: Any) -> None:

@@ -185,6 +185,7 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
 
 module = Module()
+module.prepare_data()
 accumulation = {"accumulate_grad_batches": 2} if is_stock else {}
 trainer = lightning.Trainer(max_epochs=3, barebones=True, **accumulation)
 trainer.fit(module)
