@@ -26,6 +26,8 @@ from frogzmq.local_launcher.processes import (
 from frogzmq.local_launcher.queries import member_pids, peer_snapshot, read_teams
 from frogzmq.local_launcher.trainings import Trainings
 from frogzmq.platform import signals
+from frogzmq.programs.hooks import HOOKS_VARIABLE
+from frogzmq.programs.refusals import EXIT_REFUSED
 
 LEFTOVER_TIMEOUT_S = 30.0  # a killed process can be stuck in a driver
 PEER_TIMEOUT_S = 30.0  # a peer that is silent for this long counts as gone
@@ -124,7 +126,8 @@ class MemberLauncher:
                 continue
             del self._watched[rank]
             text = f"{self._name(process)} {process.describe_as_predicate()}"
-            self._handle(restarts.Exited(rank, code, text))
+            was_refused = code == EXIT_REFUSED and HOOKS_VARIABLE in self._env
+            self._handle(restarts.Exited(rank, code, text, was_refused))
 
     def _query_peer(self) -> restarts.Observed | None:
         """Ask the peer about the team if that is due. Return None if there is no answer yet."""

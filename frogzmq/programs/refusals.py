@@ -15,7 +15,7 @@ EXIT_REFUSED = 2
 
 def refuse(text: str) -> NoReturn:
     """Print the reason and exit. ``SystemExit`` also gets past a program that catches ``Exception``."""
-    print(f"frogzmq: {text}", file=sys.stderr, flush=True)
+    print(f"frogzmq: error: {text}", file=sys.stderr, flush=True)
     raise SystemExit(EXIT_REFUSED)
 
 

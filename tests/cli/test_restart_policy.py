@@ -168,3 +168,11 @@ def test_a_replacement_succeeds_only_if_it_had_rejoined(partners, code):
     machine.member(step=40, is_done=True, is_present=False, partners=partners)
     assert machine.observe(B) == []
     assert machine.result == code
+
+
+def test_a_refused_member_is_not_restarted():
+    machine = Machine()
+    machine.handle(Exited(0, 2, "Process 100 exited with code 2", was_refused=True))
+    assert machine.observe(B) == []
+    assert machine.result == 2
+    assert "It is not restarted" in machine.log

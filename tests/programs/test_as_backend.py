@@ -8,6 +8,8 @@ import pytest
 import torch
 from support import device
 
+from frogzmq.remote.worker.failure_cause import find_cause
+
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.timeout(600)]
 
 DDP = """
@@ -111,6 +113,7 @@ def test_what_would_be_wrong_is_refused_before_the_first_update(frogzmq, tmp_pat
     (tmp_path / "train.py").write_text(code)
     text = frogzmq("run", *options, "train.py").finish(2)
     assert message in text
+    assert find_cause(text.encode()).startswith("frogzmq: error: ")
     assert "updated" not in text
     assert "Traceback" not in text
 

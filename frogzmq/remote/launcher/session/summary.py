@@ -81,7 +81,7 @@ def _describe_end(job: Job, machine: Machine) -> str:
     if not status.state.is_final:
         return f"unknown      Its last state was: {describe(status)} {absence}".rstrip()
     code = "no exit code" if status.exit_code is None else f"exit code {status.exit_code}"
-    return f"{status.state:<11}  {code:<13}  {_detail_of(status)}".rstrip()
+    return f"{status.state:<11}  {code:<13}  {_detail_of(status) or status.error}".rstrip()
 
 
 def closing_warnings(job: Job, silent: Collection[Machine] = ()) -> list[str]:
