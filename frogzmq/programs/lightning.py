@@ -7,6 +7,7 @@ import re
 from contextlib import closing
 from typing import Any
 
+from frogzmq.client.script import digest_words
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning import TeamStrategy
 from frogzmq.integrations.lightning.cli import ConfigFiles
@@ -25,9 +26,10 @@ def _is_last_file(path: object) -> bool:
 class ProgramStrategy(TeamStrategy):
     """A ``TeamStrategy`` that takes its options from the flags of ``--team``, and always has a checkpoint."""
 
-    def __init__(self, hooks: Hooks) -> None:
+    def __init__(self, hooks: Hooks, accumulation: int) -> None:
         super().__init__()
         self._hooks = hooks
+        self._accumulation = accumulation
         self._last_file: str | None = None  # that the program has passed to fit()
         self._checkpoint: TrainerCheckpoint | None = None
 
@@ -44,9 +46,16 @@ class ProgramStrategy(TeamStrategy):
         super().save_checkpoint(checkpoint, filepath, *args, **kwargs)
 
     def _fit(self, trainer: Any, configs: ConfigFiles) -> None:
+        hooks = self._hooks
+        if hooks.batches_per_step > 1 and trainer.accumulate_grad_batches != self._accumulation:
+            raise ConfigError(
+                "--batches-per-step has no effect, because the program sets accumulate_grad_batches after "
+                "it has created its Trainer. Leave the flag out, and raise the program's own setting."
+            )
         # All experiments in a project usually have the same root directory.
-        default = os.path.join(trainer.default_root_dir, "lightning_logs", f"team_{self._hooks.command}")
-        options = self._options = next_options(self._hooks, self.lightning_module, default)
+        name = digest_words([hooks.command, str(hooks.seed)]) if hooks.seed else hooks.command
+        default = os.path.join(trainer.default_root_dir, "lightning_logs", f"team_{name}")
+        options = self._options = next_options(hooks, self.lightning_module, default)
         if options.whole_batches is None and not options.uses_diloco:
             options.whole_batches = True  # nothing is known about the loss
         with closing(RunDirectory(default, options.program_run)) as directory:
@@ -66,7 +75,7 @@ class ProgramStrategy(TeamStrategy):
 
 def _accumulation(arguments: dict[str, Any]) -> int:
     default = os.environ.get("PL_TRAINER_ACCUMULATE_GRAD_BATCHES") or 1
-    return int(arguments.get("accumulate_grad_batches", default))
+    return int(arguments.get("accumulate_grad_batches") or default)
 
 
 def with_team_strategy(hooks: Hooks, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -85,9 +94,10 @@ def with_team_strategy(hooks: Hooks, arguments: dict[str, Any]) -> dict[str, Any
             f"--team cannot replace Lightning's strategy {name}, because every member holds the whole model. "
             'Choose the strategy "auto", or use --as-backend.'
         )
-    replaced: dict[str, Any] = {"strategy": ProgramStrategy(hooks)}
+    accumulation = _accumulation(arguments) * hooks.batches_per_step
+    replaced: dict[str, Any] = {"strategy": ProgramStrategy(hooks, accumulation)}
     if arguments.get("devices", "auto") in ("auto", -1, "-1"):
         replaced["devices"] = 1
     if hooks.batches_per_step > 1:
-        replaced["accumulate_grad_batches"] = _accumulation(arguments) * hooks.batches_per_step
+        replaced["accumulate_grad_batches"] = accumulation
     return arguments | replaced

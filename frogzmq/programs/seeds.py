@@ -37,8 +37,9 @@ def _count_earlier_starts(program: str) -> int:
 
 def _seed_of_process(seed: int) -> int:
     program = os.path.basename(sys.orig_argv[-len(sys.argv)])  # the script, the module, or the code of -c
-    if sys.argv[0] == "-c":  # as multiprocessing uses it, with file descriptors in the code
-        return _derive(seed, "-c", _count_earlier_starts(re.sub(r"\d+", "", program)))
+    if sys.argv[0] == "-c" or "loky" in program:  # how multiprocessing and joblib start their workers
+        without_descriptors = re.sub(r"\d+", "", program)
+        return _derive(seed, "pool", _count_earlier_starts(without_descriptors))
     earlier_starts = _count_earlier_starts(program)
     return _derive(seed, program, earlier_starts) if earlier_starts else seed
 

@@ -230,3 +230,21 @@ def test_a_trainer_program_takes_turns_and_refuses_batches_per_step(frogzmq, tmp
     (tmp_path / "train.py").write_text(HAS_TURN + MAIN_PROCESS_FIRST + COMMON + TRAINER)
     text = frogzmq("run", "--team", "--batches-per-step", "3", "train.py", "team").finish(2)
     assert "multiply gradient_accumulation_steps by 3" in text
+
+
+@pytest.mark.table("trainers")
+def test_batches_per_step_is_refused_if_the_program_overrides_it(frogzmq, tmp_path):
+    program = LIGHTNING.replace(
+        "    trainer.fit(", "    trainer.accumulate_grad_batches = 2\n    trainer.fit("
+    )
+    (tmp_path / "train.py").write_text(COMMON + program)
+    text = frogzmq("run", "--team", "--batches-per-step", "3", "train.py", "team").finish(2)
+    assert "--batches-per-step has no effect" in text
+
+
+@pytest.mark.table("trainers")
+def test_repeats_of_a_lightning_program_keep_their_own_checkpoints(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(COMMON + LIGHTNING)
+    for seed in ("1", "2"):
+        frogzmq("run", "--team", "--seed", seed, "train.py", "team").finish()
+    assert len(list(tmp_path.glob("lightning_logs/team_*/_team"))) == 2
