@@ -52,7 +52,7 @@ def locate_run(path: Path, launch: LaunchInfo) -> Path:
     if CheckpointFiles(path).has_checkpoints():
         return path
     candidates = {}
-    for other in map(Path, glob.glob(_pattern_for(path, Path(launch.directory)))):
+    for other in find_with_any_date(path, launch):
         with suppress(OSError, ConfigError):  # it may be another user's
             saved = read_run(other, launch)
             if saved is not None and (saved.has_command_of(launch) or launch.choice is RunChoice.RESUME):
@@ -63,6 +63,11 @@ def locate_run(path: Path, launch: LaunchInfo) -> Path:
     newest = max(candidates)
     is_resumed = decide(launch, Default.SAME_COMMAND, candidates[newest]).action is Action.CONTINUE
     return newest[-1] if is_resumed else path
+
+
+def find_with_any_date(path: Path, launch: LaunchInfo) -> list[Path]:
+    """Return the existing paths that differ from ``path`` only by a date or time, in order of their names."""
+    return sorted(map(Path, glob.glob(_pattern_for(path, Path(launch.directory)))))
 
 
 def _pattern_for(path: Path, working_directory: Path) -> str:

@@ -248,3 +248,26 @@ def test_repeats_of_a_lightning_program_keep_their_own_checkpoints(frogzmq, tmp_
     for seed in ("1", "2"):
         frogzmq("run", "--team", "--seed", seed, "train.py", "team").finish()
     assert len(list(tmp_path.glob("lightning_logs/team_*/_team"))) == 2
+
+
+DATED_BEST = """
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+class Worsening(Module):
+    def on_train_epoch_end(self):
+        self.log("error", float(self.current_epoch))
+
+best = ModelCheckpoint(f"out/{time.time_ns()}", monitor="error", save_top_k=2)
+trainer = lightning.Trainer(max_epochs=int(sys.argv[1]), callbacks=best, logger=False)
+trainer.fit(Worsening(), torch.utils.data.DataLoader(rows, batch_size=100))
+print("best epoch", torch.load(best.best_model_path)["epoch"])
+"""
+
+
+@pytest.mark.table("trainers")
+def test_the_best_file_survives_a_resume_into_a_dated_directory(frogzmq, tmp_path):
+    (tmp_path / "train.py").write_text(COMMON + LIGHTNING.partition("for fold")[0] + DATED_BEST)
+    for epochs in ("2", "4", "6"):
+        text = frogzmq("run", "--team", "--resume", "--checkpoint", "out", "train.py", epochs).finish()
+        assert "best epoch 0" in text
+    assert "Loaded the checkpoint for step 16" in text

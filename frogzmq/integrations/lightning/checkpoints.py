@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import operator
 import os
+import shutil
 import warnings
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 
 import torch
 
+from frogzmq.client.launches import LaunchInfo
 from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
 from frogzmq.files import write_atomic
@@ -19,6 +21,7 @@ from frogzmq.integrations.epochs import passed_multiple
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.integrations.lightning.validation import callback_values
+from frogzmq.integrations.saved_runs import find_with_any_date
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint.stops import lift_stop
 
@@ -55,6 +58,21 @@ def _relocated(state: dict[str, Any], directory: str) -> dict[str, Any]:
     return state | paths | {"best_k_models": scores, "dirpath": directory}
 
 
+def _copy_from_earlier_launch(index: Path) -> dict[str, Any]:
+    """Copy the run's best file if the directory is named by the date, and return the callback's state."""
+    found = find_with_any_date(index, LaunchInfo.inherited() or LaunchInfo())
+    if not found:
+        return {}
+    source = found[-1].parent
+    state = _relocated(torch.load(found[-1], map_location="cpu", weights_only=True), str(source))
+    best = Path(state["best_model_path"])
+    with suppress(FileNotFoundError, ValueError):  # it was deleted, or there is none
+        target = index.parent / best.relative_to(source)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(best, target.with_suffix(f".{os.getpid()}")).replace(target)
+    return _relocated(state | {"last_model_path": ""}, str(index.parent))
+
+
 class ModelFiles:
     """Controls one ``ModelCheckpoint``. Create it before Lightning has chosen its default directory.
 
@@ -80,7 +98,7 @@ class ModelFiles:
         if "://" in str(callback.dirpath):
             return
         self._index = Path(callback.dirpath, f".index-{name_of(run_id, callback.state_key)[:16]}")
-        if state := self._read_index():
+        if state := self._read_index() or _copy_from_earlier_launch(self._index):
             callback.load_state_dict(state)
             self.replace_missing()
             self._best = state.get("best_evaluation")
