@@ -414,7 +414,7 @@ class GradientLoop(TrainingLoop):
         exchanged = self._start_exchange(skipped).finish(steps.gatherers[has_probe], fields)
         if not self.source.length:
             if not self._labels_agree(steps, exchanged.reports):
-                return None  # the step is repeated without the members that differ
+                return None  # the members that differ leave, as after a failure
             digest = exchanged.reports[0].stream_digest if after.epoch == position.epoch else None
             after = after.model_copy(update={"stream_digest": digest})
         if any(report.check != check for report in exchanged.reports):
@@ -440,7 +440,9 @@ class GradientLoop(TrainingLoop):
         if digests_differ(digests[0], digests[steps.view.rank]):
             raise Mismatch(
                 f"This process does not match the team of {steps.names[0]}: its iterable dataset yields "
-                f"other labels or token ids, so samples would be missed or repeated. {LIKELY_CAUSES}"
+                f"other labels or token ids, so samples would be missed or repeated. {LIKELY_CAUSES} If "
+                "the dataset has its own generator, create it in __iter__, so that a late member gets the "
+                "same order."
             )
         if None in digests and len(digests) > 1 and steps.view.rank == 0:
             self.member.log_doubt(NOT_COMPARED)

@@ -68,7 +68,7 @@ def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch
         causes = f" {LIKELY_CAUSES}" if conflict.other_samples else ""
         return Mismatch(
             f"This process does not match the team of {member}: {conflict}.{causes} Start all members with "
-            "the same script, data and arguments, or give this experiment its own name with "
+            "the same script, data and arguments. If this is another experiment, name it with "
             "`frogzmq run --job NAME` or the option job=NAME."
         )
     state = "This machine's checkpoint" if resumed else "This process's training state"

@@ -13,8 +13,8 @@ LIKELY_CAUSES = (
     "that is not sorted. Pass a seed, and put sorted() around set(), os.listdir() and glob()."
 )
 NOT_COMPARED = (
-    "The team cannot check that its members have the same data, because the samples have no labels or other "
-    "fields that it can compare. Seed every split and shuffle, and sort sets and directory listings."
+    "The team cannot check that its members have the same data, because it found no fixed labels or other "
+    "fields to compare. Seed every split and shuffle, and sort sets and directory listings."
 )
 Fingerprints = Mapping[str, Sequence[float]]
 
