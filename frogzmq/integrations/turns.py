@@ -87,7 +87,7 @@ def _in_turn(stock: Callable[..., Any]) -> Callable[..., Any]:
 def patch_prepare_data(data_hooks: Any) -> None:
     """Also take turns if a program calls ``prepare_data`` of its Lightning modules itself."""
 
-    def init_subclass(cls: Any, **options: Any) -> None:
+    def init_subclass(cls: Any, /, **options: Any) -> None:
         super(data_hooks, cls).__init_subclass__(**options)
         if isfunction(method := vars(cls).get("prepare_data")):
             cls.prepare_data = take_turn("prepare_data()")(method)
