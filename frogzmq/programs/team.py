@@ -67,7 +67,7 @@ def _patch_torch(seed: ProcessSeed, torch: Any) -> None:
         stock_init(*args, **kwargs)
 
     torch.distributed.init_process_group = init_process_group
-    torch.distributed.is_torchelastic_launched = lambda: False  # a program would go on to read RANK
+    torch.distributed.is_torchelastic_launched = lambda: False  # a program would then read RANK
     import_module(_LAUNCHERS)
     seed.patch_torch(torch)
 

@@ -25,7 +25,7 @@ from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request,
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
 from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
-from frogzmq.team.protocol.samples import doubt_about_samples
+from frogzmq.team.protocol.samples import sample_warning
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
@@ -138,7 +138,7 @@ class TeamMember:
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
         self._has_begun = False
-        self._logged_doubts: set[str] = set()
+        self._logged_once: set[str] = set()
         self._retried_internal_error = False
         self.exchange_s = 0.0
         self.finishers: list[MemberInfo] = []
@@ -264,10 +264,10 @@ class TeamMember:
     def notify(self, event: events.Event) -> None:
         self._apply(self._driver.dispatch(event))
 
-    def log_doubt(self, text: str) -> None:
+    def log_once(self, text: str) -> None:
         """Log a warning about the members' data, unless it has been logged."""
-        if text not in self._logged_doubts:
-            self._logged_doubts.add(text)
+        if text not in self._logged_once:
+            self._logged_once.add(text)
             self.log(text)
 
     def report_other_stream(self) -> None:
@@ -413,8 +413,8 @@ class TeamMember:
             others = [member for member in view.members[1:] if not known.missing(member.beat.experiment)]
             setups = {str(member): known.get(member.beat.experiment.setup) for member in others}
         for name, setup in setups.items():
-            if text := doubt_about_samples(self._plan.setup, setup, name):
-                self.log_doubt(text)
+            if text := sample_warning(self._plan.setup, setup, name):
+                self.log_once(text)
 
     def _run_exchange(self, view: View, exchange: ExchangeFunction) -> Completion:
         try:

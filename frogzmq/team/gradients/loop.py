@@ -445,7 +445,7 @@ class GradientLoop(TrainingLoop):
                 "same order."
             )
         if None in digests and len(digests) > 1 and steps.view.rank == 0:
-            self.member.log_doubt(NOT_COMPARED)
+            self.member.log_once(NOT_COMPARED)
         position = self.position
         if digests_differ(position.stream_digest, self.source.stream_digest(position.pool[-1][0])):
             self.member.report_other_stream()

@@ -44,7 +44,7 @@ def digests_differ(ours: int | None, theirs: int | None) -> bool:
     return ours is not None and theirs is not None and ours != theirs
 
 
-def doubt_about_samples(ours: Setup, theirs: Setup, member: str) -> str:
+def sample_warning(ours: Setup, theirs: Setup, member: str) -> str:
     """Return a warning if a ``member`` that was admitted may have other data, or else an empty string."""
     if name := first_difference(ours.augmented, theirs.augmented):
         return (
