@@ -58,6 +58,8 @@ class GroupState(ABC):
         """This machine's watermark: every operation with a lower sequence number is complete here."""
         self.host_watermarks = [1] * len(self.hosts)
         """The latest watermark that each other machine has reported, by host index."""
+        self.failed_hosts: dict[int, int] = {}
+        """Maps each machine that was declared failed to the last watermark that it had reported."""
         self.first_failure: Failure | None = None
         self.broken = False
         """Whether the group has failed. It stays False if `first_failure` comes from a clean departure."""
@@ -78,6 +80,11 @@ class GroupState(ABC):
         return f"rank {rank} (process {member.pid} on {member.who.name})"
 
     @property
+    def next_op(self) -> int:
+        """The first sequence number that no local rank has called yet."""
+        return max(self.watermark, *self.next_seq_by_rank.values(), 1)
+
+    @property
     def live_ranks(self) -> list[int]:
         """The local ranks that are still in the group."""
         return [rank for rank, alive in self.local_ranks.items() if alive]
@@ -89,7 +96,15 @@ class GroupState(ABC):
 
     @abstractmethod
     def fail(
-        self, seq: int, code: str, text: str, now: float, out: list[Effect], *, notify_peers: bool = True
+        self,
+        seq: int,
+        code: str,
+        text: str,
+        now: float,
+        out: list[Effect],
+        *,
+        notify_peers: bool = True,
+        loss: Loss | None = None,
     ) -> None:
         """Fail all messages and every operation from `seq` onward.
 

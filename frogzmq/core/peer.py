@@ -10,6 +10,7 @@ from frogzmq.core import events
 from frogzmq.core.collectives.bandwidth import BandwidthMessage
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.groups import GroupRegistry
+from frogzmq.core.collectives.repair import RepairMessage
 from frogzmq.core.collectives.status import explain, group_snapshot
 from frogzmq.core.connections.authorization import Authorization, Grantor
 from frogzmq.core.connections.contact import BandwidthEstimate
@@ -30,13 +31,10 @@ from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages.base import Control, Identity
 from frogzmq.wire.messages.collectives import (
-    ChunksInFlight,
-    Have,
     Manifest,
     OpDescriptor,
     OpDone,
     OpReceipt,
-    RanksLate,
     Want,
 )
 from frogzmq.wire.messages.connections import Bye, Credit
@@ -66,13 +64,10 @@ LOCAL_EVENT_HANDLERS: dict[type, Callable[[Group, Any, float, list[Effect]], Non
 REMOTE_MESSAGE_HANDLERS: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
     OpDone: Group.on_done,
     Manifest: Group.on_manifest,
-    Have: Group.on_have,
-    Want: Group.on_want,
-    ChunksInFlight: Group.on_chunks_in_flight,
-    RanksLate: Group.on_late,
     GroupFailed: Group.on_failed,
     RankGone: Group.on_rank_gone,
     OpDescriptor: Group.on_descriptor,
+    **dict.fromkeys(get_args(RepairMessage), Group.on_repair),
     **dict.fromkeys(get_args(BandwidthMessage), Group.on_bandwidth),
     **dict.fromkeys(get_args(PointToPointControl), Group.on_message),
 }

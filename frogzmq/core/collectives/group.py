@@ -1,21 +1,20 @@
-"""One process group on one machine: runs its operations, repairs lost chunks and handles failures."""
+"""One process group on one machine: runs its operations and handles failures."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Container, Iterable
-from typing import NamedTuple
 
 from frogzmq.core.collectives.bandwidth import BandwidthMessage, GroupPlans
 from frogzmq.core.collectives.call_log import Call, CallLog
 from frogzmq.core.collectives.forming import GroupFormation
-from frogzmq.core.collectives.op import ChunkKey, Op
+from frogzmq.core.collectives.op import Op
 from frogzmq.core.collectives.receipts import ReceiptLog
+from frogzmq.core.collectives.repair import POINT_TO_POINT_SEQ, RepairMessage, Repairs
 from frogzmq.core.collectives.stragglers import StragglerTracker
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.sites import SiteFinder
-from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Publish, Send
+from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Send
 from frogzmq.core.events import (
     ChunkReceived,
     MessageEvent,
@@ -30,20 +29,16 @@ from frogzmq.core.events import (
 )
 from frogzmq.core.group_state import FINAL_WATERMARK, Failure, GroupState
 from frogzmq.core.messages.messages import GroupMessages, PointToPointControl
-from frogzmq.core.plan import Plan
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import Mismatch
-from frogzmq.types import REDUCING, Descriptor, PeerId, Role
+from frogzmq.types import Descriptor, PeerId, Role
 from frogzmq.wire.descriptors import decode_descriptor
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import clip
 from frogzmq.wire.messages.collectives import (
-    ChunksInFlight,
-    Have,
     Manifest,
     OpDescriptor,
     OpDone,
-    RanksLate,
     Want,
 )
 from frogzmq.wire.messages.groups import GroupFailed, JoinGroup, Loss, RankGone
@@ -70,50 +65,6 @@ MAX_RECENT_OPS = 8
 MAX_COMPARED_CALLS = 8
 """If two machines' tags differ, they compare this many earlier calls to name the one that differed."""
 
-RESULT_PART = -1
-"""The key in `Op.holders` that stands for the result pieces instead of a part."""
-MAX_CORRUPT_COPIES = 3
-"""An operation fails after this many corrupted copies of one chunk. The error names the senders."""
-IN_FLIGHT_DELAY_FACTOR = 2
-"""Caps the repair delay, as a multiple of `repair_after_s`, after a machine reports chunks in flight."""
-MAX_REPAIR_CHUNKS = 64
-"""The maximum number of chunks that one repair attempt requests for each machine that owes chunks."""
-ORPHAN_TIMEOUT_S = 3.0
-"""An operation fails if other holders supply none of a failed machine's chunks for this long."""
-BLACK_HOLE_GRACE_S = 12.0
-"""With more than two machines, how long other holders get to supply a chunk that an MTU black hole blocks.
-
-An MTU (maximum transmission unit) black hole is a route that silently drops large packets.
-"""
-REPAIR_REQUEST_TTL_S = 12.0
-"""A request that is not repeated within this time counts as fulfilled. Repair delays are always shorter."""
-MAX_REPAIR_REQUESTS = 1024
-"""The size limit of `Group.repair_requests`. An operation whose entry is evicted fails by timeout instead."""
-POINT_TO_POINT_SEQ = 0
-"""The sequence number in `Group.repair_requests` that stands for point-to-point messages."""
-MTU_ADVICE = (
-    "A VPN, tunnel or router on the route has a smaller MTU and does not report it. Set tcp_mss = 1180 in "
-    "the peer configuration of both machines, or lower the MTU of the network interface between them."
-)
-
-
-class Orphan(NamedTuple):
-    """An operation that is missing `num_chunks` chunks of a failed machine, which others hold."""
-
-    deadline: float
-    num_chunks: int
-    text: str  # The error if the deadline passes.
-    loss: Loss
-
-
-def planned_holders(plan: Plan, key: ChunkKey) -> tuple[int, ...]:
-    """Return the machines that will hold a chunk according to the plan. Its origin comes first."""
-    role, part, index = key
-    if role == Role.PART:
-        return (plan.origin(*key), *plan.part_targets(part, index))
-    reducers = () if plan.descriptor.kind in REDUCING else plan.reducers(index)
-    return tuple(dict.fromkeys((plan.sender(index), *reducers, *plan.receivers(index))))
-
 
 class Group(GroupState):
     """An active process group on this machine.
@@ -122,11 +73,7 @@ class Group(GroupState):
     complete on this machine. It is piggybacked on every chunk, and sent in `OpDone` if there is no chunk to
     carry it. An operation is closed, which frees its buffers, once all machines' watermarks have passed it.
 
-    Chunks are pushed according to the plan, so no request is needed in the normal case. Each machine knows
-    exactly which chunks it is missing. If nothing arrives for a while, it starts a *repair*: it sends `Want`
-    to a *holder*, which is any machine that has the missing chunks. Holders are known from `Have`, which
-    machines publish for delayed operations, and from watermarks, because a machine that has completed an
-    operation has all its chunks.
+    Chunks are pushed according to the plan, and `Repairs` requests those that do not arrive.
 
     A group fails from the first operation that cannot complete, with the same error on every machine. Earlier
     operations still complete. A rank that only contributes, such as the source of a broadcast, may already
@@ -147,13 +94,11 @@ class Group(GroupState):
         site_finder: SiteFinder,
     ) -> None:
         super().__init__(join, me, settings)
-        self.flow_control = flow_control
-        self.stats = stats
-        self.last_chunk_at = last_chunk_at
         self.formation: GroupFormation | None = None
         """The formation handshake, or None once it has finished."""
         self.messages = GroupMessages(self, flow_control, self._fail_from_next_op)
         self.receipts = ReceiptLog(self) if join.options.keeps_receipts else None
+        self.repairs = Repairs(self, self.receipts, flow_control, stats, last_chunk_at)
         self.plans = GroupPlans(self, site_finder)
         self.call_log = CallLog()
         self.stragglers = StragglerTracker()
@@ -172,7 +117,7 @@ class Group(GroupState):
 
         This requires a healthy group in which all open operations have `LocalPlan.can_defer_close`.
         """
-        self.send_watermark_at = self.next_repair = math.inf
+        self.send_watermark_at = math.inf
         self.deferred_events: list[RankPosted | RankLeft] = []
         """Calls that wait for the machines to agree on new bandwidths, and the callers' later departures."""
         self.throttled: deque[tuple[Op, int]] = deque()
@@ -184,11 +129,6 @@ class Group(GroupState):
         """
         self.departed_ranks: dict[int, int] = {}
         """Maps each rank that left or failed to the last operation that has its contribution."""
-        self.failed_hosts: dict[int, int] = {}
-        """Maps each machine that was declared failed to the last watermark that it had reported."""
-        self.orphans: dict[tuple[int, int], Orphan] = {}  # By sequence number and failed machine.
-        self.repair_requests: dict[tuple[int, int], tuple[float, float]] = {}
-        """Maps (host, seq) to the times of the first and latest requests for already sent chunks."""
 
     # ------------------------------------------------------- events from local ranks
     def on_rank_posted(self, event: RankPosted, now: float, out: list[Effect]) -> None:
@@ -248,8 +188,8 @@ class Group(GroupState):
         if op is None:
             op = self.ops[seq] = Op(self.gid, seq, self.my_host, now, self.settings.repair_after_s)
             op.keeps_receipt = self.receipts is not None
-            if len(self.hosts) > 1 and op.repair_at < self.next_repair:
-                self.next_repair = op.repair_at
+            if len(self.hosts) > 1 and op.repair_at < self.repairs.deadline:
+                self.repairs.deadline = op.repair_at
         return op
 
     def record_call(self, rank: int, seq: int) -> None:
@@ -305,7 +245,7 @@ class Group(GroupState):
     def on_message(self, host: int, message: PointToPointControl, now: float, out: list[Effect]) -> None:
         """Handle another machine's control message about a point-to-point message."""
         if isinstance(message, MessageWant) and message.chunks and not message.arrived:
-            self.record_repair_request(host, POINT_TO_POINT_SEQ, now)
+            self.repairs.record_request(host, POINT_TO_POINT_SEQ, now)
         self.messages.on_control(self.hosts[host].peer, message, now, out)
 
     def on_bandwidth(self, host: int, message: BandwidthMessage, now: float, out: list[Effect]) -> None:
@@ -384,10 +324,7 @@ class Group(GroupState):
         self.update_op(op, now, out)
 
     def on_chunk_rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
-        """Handle a corrupted chunk by requesting it again, from another holder if there is one.
-
-        After `MAX_CORRUPT_COPIES` corrupted copies, the operation fails with an error that names the senders.
-        """
+        """Handle a chunk that does not match its digest."""
         if header.role == Role.MESSAGE:
             text = ""
             if not self.messages.closed:
@@ -395,27 +332,14 @@ class Group(GroupState):
             if text:
                 self._fail_from_next_op("IntegrityError", text, now, out)
             return
-        op = self.ops.get(header.seq)
-        if op is None or op.plan is None or not op.needs_chunk(header):
-            return
-        key: ChunkKey = (int(header.role), header.part, header.index)
-        senders = op.corrupt_senders.setdefault(key, [])
-        senders.append(self.host_of[peer])
-        if len(senders) >= MAX_CORRUPT_COPIES:
-            names = ", ".join(sorted({self.machine_text(host) for host in senders}))
-            text = (
-                f"Operation {op.seq} {op.plan.descriptor.describe()} failed: a chunk from {names} arrived "
-                f"corrupted {len(senders)} times. Check that machine's memory, disk and network."
-            )
-            self.fail(op.seq, "IntegrityError", text, now, out)
-            return
-        holders = [*self._other_holders(op, key), *planned_holders(op.plan, key)]
-        candidates = [
-            holder
-            for holder in holders
-            if holder not in (self.my_host, *senders) and self.host_watermarks[holder] < FINAL_WATERMARK
-        ]
-        self._send_want(op, candidates[0] if candidates else self.host_of[peer], [key], out, arrived=True)
+        self.repairs.on_corrupt_chunk(peer, header, now, out)
+
+    def on_repair(self, host: int, message: RepairMessage, now: float, out: list[Effect]) -> None:
+        """Handle another machine's message about missing chunks."""
+        if isinstance(message, Want):
+            # If both machines only wait, as in a gather with different roots, no chunk reveals a mismatch.
+            self._check_tag(message.seq, bytes.fromhex(message.tag), host, out)
+        self.repairs.handle(host, message, now, out)
 
     def on_manifest(self, host: int, message: Manifest, now: float, out: list[Effect]) -> None:
         """Verify a received part against its manifest: the Merkle root from the machine that produced it."""
@@ -459,7 +383,7 @@ class Group(GroupState):
             self.completed_out_of_order.discard(self.watermark)
             self.watermark += 1
         if len(self.hosts) > 1:
-            self.next_repair = min(self.next_repair, now + self.settings.repair_after_s)
+            self.repairs.deadline = min(self.repairs.deadline, now + self.settings.repair_after_s)
             report_at = now + DONE_DELAY_S
             if not op.local_plan.can_defer_close:
                 self._send_manifests(op, out)
@@ -580,7 +504,7 @@ class Group(GroupState):
         if message.upto >= FINAL_WATERMARK:
             for seq, op in sorted(self.ops.items()):
                 is_waiting = op.plan is not None and host in op.missing_chunks()
-                if is_waiting and not self._available_elsewhere(op, host):
+                if is_waiting and not self.repairs.is_available_elsewhere(op, host):
                     text = f"{self.machine_text(host)} closed the group before all of its data had arrived."
                     self.fail(seq, "RankLost", f"Operation {seq} failed: {text}", now, out)
                     break
@@ -607,245 +531,7 @@ class Group(GroupState):
                 self.send_watermark_at = math.inf
         return watermark
 
-    # ----------------------------------------------------------------------- repair
-    def _other_holders(self, op: Op, key: ChunkKey) -> list[int]:
-        """Return the machines that can supply a chunk instead of its planned sender, own site first.
-
-        These are known to hold it, or produce it themselves.
-        """
-        plan = op.local_plan.plan
-        announced = op.holders.get(key[1] if key[0] == Role.PART else RESULT_PART, set())
-        watermarks = self.host_watermarks
-        sender = plan.previous_hop(self.my_host, *key)
-        planned = planned_holders(plan, key)
-        holders = [
-            host
-            for host in planned
-            if host not in (self.my_host, sender)
-            and watermarks[host] < FINAL_WATERMARK
-            and (host in announced or op.seq < watermarks[host] or host == planned[0])
-        ]
-        if plan.routes:
-            holders.sort(key=lambda host: plan.site_of[host] != plan.site_of[self.my_host])
-        return holders
-
-    def _available_elsewhere(self, op: Op, origin: int) -> bool:
-        """Return whether every missing chunk from `origin` is known to be held by another machine."""
-        return all(self._other_holders(op, key) for key in op.missing_chunks().get(origin, ()))
-
-    def _send_want(
-        self, op: Op, host: int, keys: list[ChunkKey], out: list[Effect], *, arrived: bool = False
-    ) -> None:
-        """Request chunks from a machine. `arrived` means that a copy was received but was corrupted."""
-        self.stats.repairs_asked += len(keys)
-        peer = self.hosts[host].peer
-        self.flow_control.send_credit(peer, out)
-        want = Want(gid=self.gid_hex, seq=op.seq, items=keys[:256], arrived=arrived, tag=op.tag.hex())
-        out.append(Send(peer, want))
-
-    def on_want(self, host: int, message: Want, now: float, out: list[Effect]) -> None:
-        """Retransmit the requested chunks that are available, and report local ranks that are late."""
-        # If both machines only wait, as in a gather with different roots, no chunk would reveal a mismatch.
-        self._check_tag(message.seq, bytes.fromhex(message.tag), host, out)
-        op = self.ops.get(message.seq)
-        peer = self.hosts[host].peer
-        if op is not None:
-            if not message.arrived and any(op.has_chunk(item) for item in message.items):
-                self.record_repair_request(host, op.seq, now)
-            in_flight = False
-            for key in message.items:
-                if key[0] not in (Role.PART, Role.RESULT):
-                    continue
-                arrived = message.arrived
-                if op.will_send(key) or self.flow_control.is_pending(
-                    peer, op.gid, op.seq, key, now, arrived=arrived
-                ):
-                    in_flight = True
-                elif op.resend(key, peer, out):
-                    self.stats.repairs_answered += 1
-            if in_flight:
-                out.append(Send(peer, ChunksInFlight(gid=self.gid_hex, seq=op.seq)))
-        late_ranks = self.late_ranks(message.seq)
-        # This must come last, because `ChunksInFlight` clears the receiver's list of late ranks.
-        if late_ranks or not message.items:
-            out.append(Send(peer, RanksLate(gid=self.gid_hex, seq=message.seq, ranks=late_ranks)))
-
-    def late_ranks(self, seq: int) -> list[int]:
-        """Return the live local ranks that have not finished contributing to an operation."""
-        op = self.ops.get(seq)
-        if op is None:
-            return [] if seq < self.watermark else sorted(self.live_ranks)
-        return sorted(op.pending_ranks(tuple(self.live_ranks)))
-
-    def on_late(self, host: int, message: RanksLate, now: float, out: list[Effect]) -> None:
-        """Record which of its own ranks another machine is still waiting for."""
-        op = self.ops.get(message.seq)
-        if op is not None:
-            op.late_remote_ranks[host] = [rank for rank in message.ranks if rank in self.hosts[host].ranks]
-
-    def on_chunks_in_flight(self, host: int, message: ChunksInFlight, now: float, out: list[Effect]) -> None:
-        """Handle a reply that the requested chunks are in flight, and keep waiting for that machine.
-
-        The request is repeated soon, because the sender may find that its chunks are not arriving. Other
-        holders are tried after that.
-        """
-        self.last_chunk_at[self.hosts[host].peer] = now
-        op = self.ops.get(message.seq)
-        if op is not None:
-            op.repair_attempts.pop(host, None)
-            op.late_remote_ranks.pop(host, None)
-            op.repair_delay_s = min(op.repair_delay_s, IN_FLIGHT_DELAY_FACTOR * self.settings.repair_after_s)
-            self._schedule_repair(op, now + op.repair_delay_s)
-
-    def on_have(self, host: int, message: Have, now: float, out: list[Effect]) -> None:
-        """Record which chunks another machine holds, and schedule a repair if that adds a new holder.
-
-        The repair is not immediate. The original sender may have just been asked, and may still reply that
-        the chunks are in flight.
-        """
-        op = self.ops.get(message.seq)
-        if op is None or op.plan is None or op.complete:
-            return
-        parts = [part for part in message.parts if part < len(op.plan.parts)]
-        has_new_holder = False
-        for holder_key in [*parts, RESULT_PART] if message.results else parts:
-            holders = op.holders.setdefault(holder_key, set())
-            has_new_holder = has_new_holder or host not in holders
-            holders.add(host)
-        if has_new_holder and op.repair_attempts:
-            self._schedule_repair(op, now + self.settings.repair_after_s)
-
-    def on_reconnect(self, now: float) -> None:
-        """Reset the repair backoff after a link to a machine was reestablished.
-
-        The backoff grows during an outage. Both ends reset it, so lost chunks are requested soon.
-        """
-        for op in self.ops.values():
-            op.repair_delay_s = self.settings.repair_after_s
-            self._schedule_repair(op, now + op.repair_delay_s)
-
-    def _schedule_repair(self, op: Op, at: float) -> None:
-        """Make sure that the next repair attempt for an operation happens no later than `at`."""
-        op.repair_at = min(op.repair_at, at)
-        self.next_repair = min(self.next_repair, op.repair_at)
-
-    def _repair(self, now: float, out: list[Effect]) -> None:
-        """Request overdue chunks, watermarks and receipts, with exponential backoff."""
-        self.next_repair = math.inf
-        self.close_finished_ops(out)  # Closing small operations may have been deferred.
-        for seq in sorted(self.ops):
-            op = self.ops[seq]
-            if now >= op.repair_at:
-                if op.complete:
-                    for host, machine in enumerate(self.hosts):
-                        # One of the two machines may have missed the other's watermark.
-                        if host != self.my_host and self.host_watermarks[host] <= seq:
-                            out.append(
-                                Send(machine.peer, OpDone(gid=self.gid_hex, upto=self.watermark, ask=True))
-                            )
-                    # Below the watermark, `Have` is redundant: the watermark implies that the chunks are
-                    # here.
-                    if seq >= self.watermark:
-                        self._publish_have(op, out)
-                    if op.receipt_pending and self.receipts is not None:
-                        self.receipts.request_missing(seq, out)
-                else:
-                    self._request_missing(op, now, out)
-                op.repair_delay_s = min(op.repair_delay_s * 2, 8 * self.settings.repair_after_s)
-                op.repair_at = now + op.repair_delay_s
-            self.next_repair = min(self.next_repair, op.repair_at)
-
-    def _request_missing(self, op: Op, now: float, out: list[Effect]) -> None:
-        """Request missing chunks, rotating between the original sender and the other known holders.
-
-        Nothing is requested for a machine whose chunks are still arriving. The rest is in flight, and a
-        duplicate would only waste bandwidth. On a slow link, a single chunk can take longer than the repair
-        delay. The sender then replies with `ChunksInFlight`, which restarts the rotation with that sender.
-        """
-        missing = op.missing_chunks()
-        is_stalled = bool(missing)
-        for origin, keys in sorted(missing.items()):
-            alive = self.host_watermarks[origin] < FINAL_WATERMARK
-            last_chunk_at = self.last_chunk_at.get(self.hosts[origin].peer)
-            if alive and last_chunk_at is not None and now - last_chunk_at < self.settings.repair_after_s:
-                is_stalled = False
-                continue
-            attempt = op.repair_attempts[origin] = op.repair_attempts.get(origin, -1) + 1
-            keys_by_host: dict[int, list[ChunkKey]] = {}
-            for key in keys[:MAX_REPAIR_CHUNKS]:
-                candidates = self._other_holders(op, key)
-                if alive:
-                    candidates = [origin, *candidates]
-                if candidates:
-                    keys_by_host.setdefault(candidates[attempt % len(candidates)], []).append(key)
-            for host, host_keys in sorted(keys_by_host.items()):
-                self._send_want(op, host, host_keys, out)
-        if is_stalled and op.seq == self.watermark and op.local_plan.plan.routes:
-            self._ask_for_late_ranks(op, missing, out)
-        self._publish_have(op, out)
-
-    def _ask_for_late_ranks(self, op: Op, asked: Container[int], out: list[Effect]) -> None:
-        """Ask the machines whose data comes through a gateway, so that a timeout can name the late rank."""
-        for host, watermark in enumerate(self.host_watermarks):
-            if watermark > op.seq:
-                op.late_remote_ranks.pop(host, None)
-            elif host != self.my_host and host not in asked:
-                self._send_want(op, host, [], out)
-
-    def _publish_have(self, op: Op, out: list[Effect]) -> None:
-        """Publish which chunks of a delayed operation are here, in case another machine is missing them."""
-        if op.plan is None:
-            return
-        complete_parts = [part for part, remaining in op.chunks_left_by_part.items() if remaining == 0]
-        receives = op.local_plan.receives
-        # Whether every piece that this machine receives is done (`a <= b` means "a implies b").
-        has_results = any(receives) and all(map(int.__le__, receives, op.piece_done))
-        out.append(
-            Publish(
-                Have(peer=self.me, gid=self.gid_hex, seq=op.seq, parts=complete_parts, results=has_results)
-            )
-        )
-
-    def record_repair_request(self, host: int, seq: int, now: float) -> None:
-        """Record that a machine requested chunks that were already sent.
-
-        `seq` is an operation or `POINT_TO_POINT_SEQ`. A repeated request is not an error in itself. It is
-        normal on a slow link, and a third machine may supply the chunks if one route is broken. The records
-        are used only by `on_mtu_black_hole`.
-        """
-        since, last = self.repair_requests.pop((host, seq), (now, now))
-        self.repair_requests[host, seq] = (since if now - last < REPAIR_REQUEST_TTL_S else now, now)
-        if len(self.repair_requests) > MAX_REPAIR_REQUESTS:
-            del self.repair_requests[next(iter(self.repair_requests))]
-
-    def on_mtu_black_hole(self, peers: Iterable[PeerId], now: float, out: list[Effect]) -> None:
-        """Fail the operations that `peers` are waiting for, after the driver detected an MTU black hole."""
-        self.repair_requests = {
-            key: times for key, times in self.repair_requests.items() if now - times[1] < REPAIR_REQUEST_TTL_S
-        }
-        grace_s = BLACK_HOLE_GRACE_S if len(self.hosts) > 2 else 0.0
-        hosts = {self.host_of[peer] for peer in peers if peer in self.host_of}
-        for (host, seq), (since, _) in sorted(self.repair_requests.items(), key=lambda row: row[0][1]):
-            if self.broken or host not in hosts or now - since < grace_s:
-                continue
-            if seq != POINT_TO_POINT_SEQ and (seq not in self.ops or self.host_watermarks[host] > seq):
-                continue
-            subject = "Point-to-point messages" if seq == POINT_TO_POINT_SEQ else f"Operation {seq}"
-            text = (
-                f"{subject} of group {self.name!r} failed: small packets from "
-                f"{self.machine_text(self.my_host)} reach {self.machine_text(host)}, "
-                f"but large packets are lost. {MTU_ADVICE}"
-            )
-            # Record the machine as failed, so that it is sent this failure again if it reconnects.
-            self.failed_hosts.setdefault(host, self.host_watermarks[host])
-            self.fail(seq or self.next_op, "PeerUnreachable", text, now, out)
-
     # ------------------------------------------------------------------------- failure
-    @property
-    def next_op(self) -> int:
-        """The first sequence number that no local rank has called yet."""
-        return max(self.watermark, *self.next_seq_by_rank.values(), 1)
-
     def _fail_from_next_op(self, code: str, text: str, now: float, out: list[Effect]) -> None:
         """Fail the group from its next operation onward, because a point-to-point message failed."""
         self.fail(self.next_op, code, text, now, out)
@@ -1076,7 +762,7 @@ class Group(GroupState):
         if self.host_watermarks[host] < FINAL_WATERMARK:
             self.failed_hosts[host] = self.host_watermarks[host]
             self.host_watermarks[host] = FINAL_WATERMARK
-            failed_seq = self._first_unrecoverable_op(host, text, loss, now)
+            failed_seq = self.repairs.first_unrecoverable_op(host, text, loss, now)
             if failed_seq or any(rank not in self.departed_ranks for rank in ranks):
                 self.fail(failed_seq or self.next_op, "RankLost", text, now, out, loss=loss)
             if self.receipts is not None:
@@ -1084,46 +770,11 @@ class Group(GroupState):
             self.close_finished_ops(out)
         self.messages.on_host_gone(ranks, text, out)
 
-    def _first_unrecoverable_op(self, host: int, text: str, loss: Loss, now: float) -> int:
-        """Return the first operation that is missing chunks that only a failed machine had, or 0 if none is.
-
-        Earlier operations, whose missing chunks other machines hold, get `ORPHAN_TIMEOUT_S` to fetch them.
-        """
-        for seq in sorted(self.ops):
-            op = self.ops[seq]
-            if op.complete or (op.plan is not None and host not in op.missing_chunks()):
-                continue
-            if op.plan is None or not self._available_elsewhere(op, host):
-                return seq
-            num_chunks = len(op.missing_chunks()[host])
-            self.orphans[seq, host] = Orphan(now + ORPHAN_TIMEOUT_S, num_chunks, text, loss)
-            op.repair_delay_s = self.settings.repair_after_s
-            op.repair_at = self.next_repair = now
-        return 0
-
-    def _expire_orphans(self, now: float, out: list[Effect]) -> None:
-        """Fail operations that could not fetch a failed machine's chunks from other holders in time."""
-        has_progress = False  # Later operations wait for the chunks of earlier ones.
-        for (seq, host), orphan in sorted(self.orphans.items()):
-            op = self.ops.get(seq)
-            num_chunks = 0 if op is None else len(op.missing_chunks().get(host, ()))
-            has_progress = has_progress or num_chunks < orphan.num_chunks
-            if op is None or not num_chunks:
-                del self.orphans[seq, host]
-            elif has_progress:
-                self.orphans[seq, host] = orphan._replace(
-                    deadline=now + ORPHAN_TIMEOUT_S, num_chunks=num_chunks
-                )
-                op.repair_delay_s = self.settings.repair_after_s
-                op.repair_attempts.pop(host, None)  # Another holder would only send duplicates.
-            elif now >= orphan.deadline:
-                self.fail(seq, "RankLost", orphan.text, now, out, loss=orphan.loss)
-
     # ------------------------------------------------------------ timers and shutdown
     @property
     def deadline(self) -> float:
         """The time at which `tick` must run next."""
-        at = min(self.send_watermark_at, self.next_repair, self.messages.deadline, self.plans.deadline)
+        at = min(self.send_watermark_at, self.repairs.deadline, self.messages.deadline, self.plans.deadline)
         return at if self.formation is None else min(at, self.formation.deadline)
 
     def tick(self, now: float, out: list[Effect]) -> None:
@@ -1137,10 +788,11 @@ class Group(GroupState):
             return
         if now >= self.send_watermark_at:
             self._send_watermark(out)
-        if self.orphans:
-            self._expire_orphans(now, out)
-        if now >= self.next_repair:
-            self._repair(now, out)
+        if self.repairs.orphans:
+            self.repairs.expire_orphans(now, out)
+        if now >= self.repairs.deadline:
+            self.close_finished_ops(out)  # Closing small operations may have been deferred.
+            self.repairs.run(now, out)
         self.messages.tick(now, out)
         if self.plans.tick(now, out):
             self._resume(now, out)

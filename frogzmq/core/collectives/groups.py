@@ -230,7 +230,7 @@ class GroupRegistry:
         def notify(group: Group) -> None:
             hosts = [host for host in group.failed_hosts if group.broken and group.instance(host) == instance]
             if peer in group.host_of:
-                group.on_reconnect(now)
+                group.repairs.on_reconnect(now)
                 group.plans.refresh_sites(now, out, resend=peer == group.hosts[0].peer)
             out.extend(Send(peer, group.failure_message(host)) for host in hosts)
             if group.formation is not None and peer in group.host_of and group.formation.all_local_joined:
@@ -264,7 +264,7 @@ class GroupRegistry:
 
     def on_mtu_black_hole(self, peers: Sequence[PeerId], now: float, out: list[Effect]) -> None:
         """Notify every group that small packets reach `peers` but large packets do not."""
-        self._for_each_group(lambda group: group.on_mtu_black_hole(peers, now, out), now, out)
+        self._for_each_group(lambda group: group.repairs.on_mtu_black_hole(peers, now, out), now, out)
 
     def release(self, group: Group, now: float, out: list[Effect]) -> None:
         """Close a group whose local ranks have all left, as soon as other machines no longer need it."""

@@ -129,7 +129,7 @@ def test_holder_table_is_bounded_by_the_plan() -> None:
     host = group.host_of[cluster.peers["C"].id]
     for seq in (1, 2, 3, 1 << 40):
         parts = list(range(2000))
-        group.on_have(
+        group.on_repair(
             host, Have(peer="0" * 16, gid=group.gid_hex, seq=seq, parts=parts, results=True), 0.3, []
         )
     assert list(group.ops) == [1]
