@@ -73,9 +73,10 @@ class Send:
 
 @dataclass(slots=True)
 class Publish:
-    """Broadcast a message to all subscribers. Delivery is not guaranteed."""
+    """Broadcast a message to `peers`, or to all subscribers of a PUB port. Delivery is not guaranteed."""
 
     message: Message
+    peers: list[PeerId]
 
 
 @dataclass(slots=True)

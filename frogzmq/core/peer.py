@@ -31,7 +31,7 @@ from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages.base import Control, Identity
 from frogzmq.wire.messages.collectives import (
-    Manifest,
+    ContributionHash,
     OpDescriptor,
     OpDone,
     OpReceipt,
@@ -63,7 +63,7 @@ LOCAL_EVENT_HANDLERS: dict[type, Callable[[Group, Any, float, list[Effect]], Non
 
 REMOTE_MESSAGE_HANDLERS: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
     OpDone: Group.on_done,
-    Manifest: Group.on_manifest,
+    ContributionHash: Group.on_hash,
     GroupFailed: Group.on_failed,
     RankGone: Group.on_rank_gone,
     OpDescriptor: Group.on_descriptor,
@@ -543,7 +543,9 @@ class PeerCore:
                 if op.plan is not None:
                     assert op.pieces_left >= 0
                     assert op.local_chunks_left >= 0
-                    assert op.complete == (op.pieces_left == 0 and op.local_chunks_left == 0)
+                    assert op.complete == (
+                        op.pieces_left == op.local_chunks_left == len(op.hashes.unverified) == 0
+                    )
 
 
 def group_of(context: object) -> GroupId | None:

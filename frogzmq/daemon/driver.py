@@ -304,7 +304,7 @@ class Driver:
 
         An AES-GCM tag covers one hop. That is the whole path unless the receiver may pass the chunk on.
         """
-        if op.keeps_receipt or not op.local_plan.has_one_receiver(role):
+        if op.keeps_receipt or op.local_plan.plan.verifies_hashes or not op.local_plan.has_one_receiver(role):
             return True
         return not self.network.authenticates_chunks(op.local_plan.plan.hosts[targets[0]].peer, size)
 

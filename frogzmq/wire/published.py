@@ -35,6 +35,10 @@ class ContributionSeen(Published):
     chunks: int
     """Number of chunks of the contribution on this machine; 0 if the data never left the machine."""
     digests: list[str]  #: BLAKE3 digests of the first 64 chunks, in order.
+    hash: str = ""
+    """The contribution hash, as peers gossip and verify it. It is empty if the operation waits for no hashes,
+    and for a local contribution that not all machines receive in full.
+    """
 
 
 class OpFinished(Published):

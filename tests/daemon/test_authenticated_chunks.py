@@ -69,7 +69,7 @@ def check_all_reduces(cluster: Cluster) -> None:
     [
         ([1, 1], Mode.SHARD, {Role.PART, Role.RESULT}),
         ([2, 1], Mode.SHARD, {Role.PART, Role.RESULT}),
-        ([1, 2], Mode.FAITHFUL, {Role.PART}),
+        ([1, 2], Mode.FAITHFUL, set()),
         ([1, 1, 1], Mode.SHARD, {Role.PART}),
         ([1, 1, 1], Mode.FAITHFUL, set()),
     ],

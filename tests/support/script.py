@@ -255,9 +255,12 @@ class Script:
         if isinstance(packet, ChunkHeader):
             piece = f"part {packet.part} span" if packet.role == Role.PART else "result piece"
             return f"chunk: op {packet.seq} {piece} {packet.index}, {packet.size} bytes, done {packet.done}"
-        fields = packet.model_dump(exclude={"gid", "members", "options", "root", "observed", "loss"})
-        if not fields.get("mail", True):
-            del fields["mail"]
+        fields = packet.model_dump(exclude={"gid", "members", "options", "hash", "loss"})
+        for name in ("mail", "digests", "hashes"):
+            if not fields.get(name, True):
+                del fields[name]
+        if "digests" in fields:
+            fields["digests"] = len(fields["digests"])
         return f"{type(packet).__name__} " + " ".join(f"{k}={v}" for k, v in fields.items())
 
     def _record(self, machine: Machine, e: Any) -> None:

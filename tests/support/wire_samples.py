@@ -101,11 +101,13 @@ CONTROLS: tuple[base.Message, ...] = (
     groups.GroupFailed(gid=GID, seq=7, code="RankLost", text="rank 3 on node-b died"),
     groups.RankGone(gid=GID, rank=3, last_seq=-1, clean=False, reason="killed"),
     collectives.OpDescriptor(gid=GID, seq=7, rank=3, descriptor=DESCRIPTOR.decode()),
-    collectives.Manifest(gid=GID, seq=7, part=1, root=DIGEST, observed=[(0, 0.0), (1, 0.125)]),
-    collectives.Want(gid=GID, seq=7, items=[(0, 1, 2), (1, 0, 9)], arrived=True),
+    collectives.ContributionHash(gid=GID, seq=7, part=1, hash=DIGEST, digests=[DIGEST, DIGEST], tag="ab" * 8),
+    collectives.Want(
+        gid=GID, seq=7, items=[(0, 1, 2), (1, 0, 9)], digests=[(1, DIGEST)], hashes=[2], arrived=True
+    ),
     collectives.ChunksInFlight(gid=GID, seq=7),
     collectives.RanksLate(gid=GID, seq=7, ranks=[1, 3]),
-    collectives.Have(peer=IDENTITY.peer, gid=GID, seq=7, parts=[0, 1], results=True),
+    collectives.Have(peer=IDENTITY.peer, gid=GID, seq=7, parts=[0, 1], results=True, hashes=[(1, DIGEST)]),
     collectives.OpDone(gid=GID, upto=8),
     connections.Credit(cost=64),
     collectives.BandwidthReport(gid=GID, rate=2e7),

@@ -162,11 +162,12 @@ def longest_message(cls: type[Control]) -> Control:
         "results": False,
         "clean": False,
         "members": DIGEST,
-        "root": DIGEST,
+        "hash": DIGEST,
         "peer": IDENTITY.peer,
         "ranks": [rank] * limits.GROUP_RANKS,
         "parts": [rank] * limits.GROUP_RANKS,
-        "observed": [(rank, number)] * limits.GROUP_RANKS,
+        "digests": [DIGEST] * limits.LISTED_HASHES,
+        "hashes": [(rank, DIGEST)] * limits.LISTED_HASHES,
         "items": [(1, rank, u32)] * limits.WANT_ITEMS,
         "rates": [1e13 / 3] * limits.BANDWIDTH_ROWS,
         "rate": 1e13 / 3,
@@ -176,7 +177,7 @@ def longest_message(cls: type[Control]) -> Control:
         "src": rank,
         "dst": rank,
         "n": u63,
-        "tag": "f" * 16 if cls.__name__ in ("OpDescriptor", "Want") else u32,
+        "tag": "f" * 16 if cls.__name__ in ("OpDescriptor", "Want", "Have", "ContributionHash") else u32,
         **dict.fromkeys(("neighbors", "sites"), [rank] * limits.BANDWIDTH_ROWS),
         "echo": False,
         "size": u63,
@@ -220,6 +221,8 @@ def longest_message(cls: type[Control]) -> Control:
             endpoints=endpoints[: limits.HOST_ENDPOINTS],
         )
         return HostRecords(rows=[record] * limits.HOST_ROWS)
+    if cls.__name__ == "Want":
+        values |= {"digests": [(rank, DIGEST)] * limits.WANT_ITEMS, "hashes": [rank] * limits.WANT_ITEMS}
     if cls is Introduction:
         values |= {"port": 65535, "others": [(IDENTITY.peer, endpoints[0])] * limits.ENROLLMENT_ADDRESSES}
     values |= longest_job_fields(cls, text, values["who"])

@@ -27,7 +27,7 @@ from frogzmq.core.events import (
     RankResultHashed,
     ResultHashed,
 )
-from frogzmq.core.group_state import FINAL_WATERMARK, Failure, GroupState
+from frogzmq.core.group_state import FINAL_WATERMARK, Failure, GroupState, machine_text
 from frogzmq.core.messages.messages import GroupMessages, PointToPointControl
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import Mismatch
@@ -36,7 +36,7 @@ from frogzmq.wire.descriptors import decode_descriptor
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import clip
 from frogzmq.wire.messages.collectives import (
-    Manifest,
+    ContributionHash,
     OpDescriptor,
     OpDone,
     Want,
@@ -272,21 +272,27 @@ class Group(GroupState):
             return False
         if header.role == Role.MESSAGE:
             return not self.messages.closed and self.messages.receiver.accepts(peer, header)
+        if not self._expects(seq):
+            return False
+        op = self.ops.get(seq)
+        if op is None:
+            return True
+        if op.plan is not None and header.descriptor != op.tag:
+            return True  # The payload is not used, but `on_chunk` must see the header to report the mismatch.
+        return op.needs_chunk(header)
+
+    def _expects(self, seq: int) -> bool:
+        """Return whether an operation is open, or can still be called on this machine."""
         if seq >= self.watermark + MAX_WINDOWS_AHEAD * self.settings.window:
             return False
         if seq > self.mismatched_seq or (self.first_failure is not None and seq >= self.first_failure.seq):
             return False
-        op = self.ops.get(seq)
-        if op is None:
-            # Without local ranks, a new operation would never be called here and so would never be closed.
-            return (
-                seq >= self.watermark
-                and seq not in self.completed_out_of_order
-                and any(self.local_ranks.values())
-            )
-        if op.plan is not None and header.descriptor != op.tag:
-            return True  # The payload is not used, but `on_chunk` must see the header to report the mismatch.
-        return op.needs_chunk(header)
+        # Without local ranks, a new operation would never be called here and so would never be closed.
+        return seq in self.ops or (
+            seq >= self.watermark
+            and seq not in self.completed_out_of_order
+            and any(self.local_ranks.values())
+        )
 
     def on_chunk(self, event: ChunkReceived, now: float, out: list[Effect]) -> None:
         """Handle a verified chunk, or the header of a chunk that `accepts` declined."""
@@ -341,20 +347,12 @@ class Group(GroupState):
             self._check_tag(message.seq, bytes.fromhex(message.tag), host, out)
         self.repairs.handle(host, message, now, out)
 
-    def on_manifest(self, host: int, message: Manifest, now: float, out: list[Effect]) -> None:
-        """Verify a received part against its manifest: the Merkle root from the machine that produced it."""
-        op = self.ops.get(message.seq)
-        if op is None or op.plan is None or message.part >= len(op.plan.parts):
-            return
-        if op.plan.parts[message.part].host != host:
-            return  # The sender called a different operation. The chunks' descriptor tags will reveal that.
-        root = op.part_root(message.part)
-        if root is not None and root.hex() != message.root:
-            text = (
-                f"Operation {op.seq} {op.plan.descriptor.describe()} failed: the contribution received from "
-                f"{self.machine_text(host)} does not match the digest in its manifest."
-            )
-            self.fail(op.seq, "IntegrityError", text, now, out)
+    def on_hash(self, host: int, message: ContributionHash, now: float, out: list[Effect]) -> None:
+        """Handle a contribution hash, from the machine that produced it or from another that holds it."""
+        if message.part < self.size and self._expects(message.seq):
+            op = self._get_or_create_op(message.seq, now)
+            op.on_hash(message, out)
+            self.update_op(op, now, out)
 
     # ------------------------------------------------------------ completion and closing
     def update_op(self, op: Op, now: float, out: list[Effect]) -> None:
@@ -367,6 +365,14 @@ class Group(GroupState):
                 self._on_op_completed(op, now, out)
             if not self.defer_close or len(self.ops) > MAX_DEFERRED_CLOSES:
                 self._try_close(op, out)
+        elif op.plan is not None and op.hashes.mismatched_part is not None:
+            part = op.plan.parts[op.hashes.mismatched_part]
+            source = machine_text(self.identities[part.host].name, part.ranks)
+            text = (
+                f"Operation {op.seq} {op.plan.descriptor.describe()} failed: the contribution of {source} "
+                "does not match its hash. Check that machine's memory."
+            )
+            self.fail(op.seq, "IntegrityError", text, now, out)
 
     def _on_op_completed(self, op: Op, now: float, out: list[Effect]) -> None:
         """Advance the watermark for a newly complete operation, and schedule the report to other machines."""
@@ -385,10 +391,8 @@ class Group(GroupState):
         if len(self.hosts) > 1:
             self.repairs.deadline = min(self.repairs.deadline, now + self.settings.repair_after_s)
             report_at = now + DONE_DELAY_S
-            if not op.local_plan.can_defer_close:
-                self._send_manifests(op, out)
-                if op.local_plan.plan.result_nbytes(self.my_host) >= EAGER_DONE_BYTES:
-                    report_at = now
+            if op.local_plan.plan.result_nbytes(self.my_host) >= EAGER_DONE_BYTES:
+                report_at = now
             self.send_watermark_at = min(self.send_watermark_at, report_at)
         if self.receipts is not None:
             self.receipts.on_op_completed(op, now, out)
@@ -406,27 +410,6 @@ class Group(GroupState):
             self.completed_out_of_order = {
                 other for other in self.completed_out_of_order if other >= watermark
             }
-
-    def _send_manifests(self, op: Op, out: list[Effect]) -> None:
-        """Send a manifest (the Merkle root) of each local part that was sent as several chunks.
-
-        A part with a single chunk needs no manifest, because the chunk's digest already covers it.
-        """
-        if op.local_plan.plan.num_pieces <= 1:
-            return
-        for part in dict.fromkeys(op.local_plan.part_of.values()):
-            root = op.part_root(part.index) if len(op.local_plan.plan.part_spans[part.index]) > 1 else None
-            if root is not None:  # There is no root unless every chunk was hashed.
-                arrivals = [
-                    (rank, elapsed_s)
-                    for ranks, host, elapsed_s in op.observed
-                    if host == self.my_host
-                    for rank in ranks
-                ]
-                manifest = Manifest(
-                    gid=self.gid_hex, seq=op.seq, part=part.index, root=root.hex(), observed=arrivals
-                )
-                self._broadcast(manifest, out)
 
     def _try_close(self, op: Op, out: list[Effect]) -> None:
         """Close an operation unless a rank, a receipt or another machine still needs its buffers."""
@@ -797,7 +780,7 @@ class Group(GroupState):
         if self.plans.tick(now, out):
             self._resume(now, out)
 
-    def _broadcast(self, message: GroupFailed | Manifest | RankGone, out: list[Effect]) -> None:
+    def _broadcast(self, message: GroupFailed | RankGone, out: list[Effect]) -> None:
         """Send a message to every other machine of the group."""
         out.extend(Send(host.peer, message) for index, host in enumerate(self.hosts) if index != self.my_host)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeAlias
 
-from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, SendChunk
+from frogzmq.core.collectives.hashes import Contribution, ContributionHashes
+from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, Send, SendChunk
 from frogzmq.core.plan import LocalPlan, Part, Plan
 from frogzmq.digests import NO_DIGEST, root_of
 from frogzmq.types import Descriptor, Digest, GroupId, PeerId, Role
 from frogzmq.wire.frames import ChunkHeader
-from frogzmq.wire.limits import INLINE_BYTES
+from frogzmq.wire.limits import INLINE_BYTES, LISTED_HASHES
+from frogzmq.wire.messages.collectives import ContributionHash
 
 DELIVERY_STEP_BYTES = 4 << 20
 """Ranks are notified of result progress in steps of this size, so they can start copying the result early."""
@@ -22,6 +24,8 @@ ChunkKey: TypeAlias = tuple[int, int, int]
 For `Role.PART`, the index selects a *span*, the byte range of the part that one chunk carries. For
 `Role.RESULT`, the part is 0 and the index selects a piece of the result.
 """
+HASH_ROLE = -1
+"""The role in a `ChunkKey` that stands for a part's contribution hash, which is repaired like a chunk."""
 
 
 class Op:
@@ -35,7 +39,8 @@ class Op:
        in the `rank` and `gloo` reduction orders it has one per rank.
     3. Once all local and remote sources of a piece are available, the piece is reduced (`ReducePiece`). Its
        owner sends it to the receivers.
-    4. Local ranks are notified as the readable prefix of their result grows (`Deliver`).
+    4. Local ranks are notified as the readable prefix of their result grows (`Deliver`). In mode
+       `faithful`, the final notification waits until all contribution hashes match.
 
     With several sites, a gateway also folds part chunks into prefixes (`ReducePart` again), and passes on the
     chunks that it receives.
@@ -56,10 +61,12 @@ class Op:
         "descriptor",
         "done_at",
         "early_chunks",
+        "early_hashes",
         "early_tags",
         "finished_ranks",
         "first_missing_piece",
         "gid",
+        "hashes",
         "holders",
         "keeps_receipt",
         "late_remote_ranks",
@@ -88,7 +95,8 @@ class Op:
         "unconsumed",
     )
     local_plan: LocalPlan
-    """Set together with `plan`, in `open`."""
+    hashes: ContributionHashes
+    """Both are set together with `plan`, in `open`."""
 
     def __init__(self, gid: GroupId, seq: int, my_host: int, now: float, repair_after_s: float) -> None:
         self.gid = gid
@@ -113,6 +121,8 @@ class Op:
         """Chunks that arrived before the plan was known, with their arrival times."""
         self.early_tags: dict[int, bytes] = {}
         """The `tag` of the chunks in `early_chunks`, by sending machine."""
+        self.early_hashes: dict[int, ContributionHash] = {}
+        """Hashes that arrived before the plan was known, by part."""
         self.local_chunks_left = self.pieces_left = 0
         self.unconfirmed_parts = 0
         """Parts from which no chunk has arrived. Results are withheld until then, in case calls mismatch."""
@@ -160,7 +170,10 @@ class Op:
         self.sources_left = local_plan.sources_per_piece.copy()
         self.prefix_inputs_left = local_plan.inputs_per_prefix.copy()
         self.chunks_left_by_part = local_plan.chunks_per_part.copy()
+        self.hashes = ContributionHashes(local_plan, self.chunk_digests)
         out.append(OpenOp(self.gid, self.seq, local_plan, self.tag, self.keeps_receipt))
+        while self.early_hashes:
+            self.on_hash(self.early_hashes.popitem()[1], out)
         if self.early_chunks:
             early = self.early_chunks
             self.early_chunks = {}
@@ -238,7 +251,9 @@ class Op:
     ) -> None:
         self.local_chunks_left -= 1
         self._observe(part, span, digest, now, out)
-        self.complete = not self.local_chunks_left and not self.pieces_left
+        if self.hashes.count_produced(part):
+            self._announce_hash(part, out)
+        self._update_complete()
 
     # ------------------------------------------------------------------ arrivals
     def needs_chunk(self, header: ChunkHeader) -> bool:
@@ -272,7 +287,7 @@ class Op:
             self._push(targets, (Role.RESULT, 0, header.index), header.digest, out)
             self.chunk_digests[-1, header.index] = header.digest
             self._mark_piece_done(header.index, out)
-        self.complete = not self.local_chunks_left and not self.pieces_left
+        self._update_complete()
 
     def _observe(self, part: int, span: int, digest: Digest | None, now: float, out: list[Effect]) -> None:
         """Record a part chunk as available, and reduce its piece or prefix if no other input is missing."""
@@ -316,6 +331,46 @@ class Op:
         source = local_plan.plan.parts[part]
         if remaining == 0 and source.host != self.my_host:
             self.observed.append((source.ranks, source.host, now - self.opened_at))
+            self._verify(part, out)
+
+    # -------------------------------------------------------- contribution hashes
+    def _announce_hash(self, part: int, out: list[Effect]) -> None:
+        for host in range(len(self.local_plan.plan.hosts)):
+            if host != self.my_host:
+                self.send_hash(part, host, out)
+
+    def send_hash(self, part: int, host: int, out: list[Effect]) -> None:
+        """Send a part's hash to a machine, if it is known here and no chunk header stands in for it."""
+        held = self.hashes.held_for(part, host)
+        if held is None or len(held.digests) == 1:
+            return
+        digests = [digest.hex() for digest in held.digests] if len(held.digests) <= LISTED_HASHES else []
+        message = ContributionHash(
+            gid=self.gid.hex(),
+            seq=self.seq,
+            part=part,
+            hash=held.hash.hex(),
+            digests=digests,
+            tag=self.tag.hex(),
+        )
+        out.append(Send(self.local_plan.plan.hosts[host].peer, message))
+
+    def on_hash(self, message: ContributionHash, out: list[Effect]) -> None:
+        """Record a contribution hash. One with another tag is ignored, and its chunks reveal the mismatch."""
+        if self.plan is None:
+            self.early_hashes[message.part] = message
+        elif message.tag == self.tag.hex():
+            digests = [Digest(bytes.fromhex(digest)) for digest in message.digests]
+            self.hashes.observe(message.part, Contribution(Digest(bytes.fromhex(message.hash)), digests))
+            self._verify(message.part, out)
+            self._update_complete()
+
+    def _verify(self, part: int, out: list[Effect]) -> None:
+        if self.hashes.verify(part):
+            self._deliver_all(out)
+
+    def _update_complete(self) -> None:
+        self.complete = not (self.local_chunks_left or self.pieces_left or self.hashes.unverified)
 
     # ------------------------------------------------------------------- results
     def on_piece_reduced(self, piece: int, digest: Digest | None, out: list[Effect]) -> None:
@@ -324,7 +379,7 @@ class Op:
             self._push(self.local_plan.result_targets[piece], (Role.RESULT, 0, piece), digest, out)
             self.chunk_digests[-1, piece] = digest
         self._mark_piece_done(piece, out)
-        self.complete = not self.local_chunks_left and not self.pieces_left
+        self._update_complete()
 
     def _mark_piece_done(self, piece: int, out: list[Effect]) -> None:
         """Mark a piece as done, and notify the ranks whose readable prefix has grown."""
@@ -355,7 +410,7 @@ class Op:
         prefix = self.first_missing_piece[index]
         if prefix == readers.stop_piece:
             # Wait for the rank's whole input. A rank that is told that it has finished stops writing.
-            if self.ready_bytes[rank] >= local_plan.input_bytes.get(rank, 0):
+            if self.ready_bytes[rank] >= local_plan.input_bytes.get(rank, 0) and not self.hashes.unverified:
                 self._finish_or_throttle(rank, out)
         elif prefix > readers.first_piece and rank in local_plan.result_intervals:
             ready_bytes = local_plan.plan.bounds(prefix)[0] - readers.start
@@ -398,11 +453,13 @@ class Op:
         return tuple.__new__(ChunkHeader, fields)  # Twice as fast as the NamedTuple constructor.
 
     def missing_chunks(self) -> dict[int, list[ChunkKey]]:
-        """Return the missing chunks, grouped by the machine that is supposed to send them."""
+        """Return the missing hashes and chunks, grouped by the machine that is supposed to send them."""
         plan = self.plan
         missing = dict[int, list[ChunkKey]]()
         if plan is None:
             return missing
+        for part in self.hashes.missing:
+            missing.setdefault(plan.parts[part].host, []).append((HASH_ROLE, part, 0))
         for piece in range(plan.num_pieces):
             if not self.piece_done[piece]:
                 for key in self._missing_for(piece):

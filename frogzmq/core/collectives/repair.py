@@ -6,17 +6,19 @@ import math
 from collections.abc import Container, Iterable
 from typing import NamedTuple, TypeAlias
 
-from frogzmq.core.collectives.op import ChunkKey, Op
+from frogzmq.core.collectives.op import HASH_ROLE, ChunkKey, Op
 from frogzmq.core.collectives.receipts import ReceiptLog
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect, Publish, Send
 from frogzmq.core.group_state import FINAL_WATERMARK, GroupState
 from frogzmq.core.plan import Plan
 from frogzmq.core.settings import Counters
-from frogzmq.types import REDUCING, PeerId, Role
+from frogzmq.types import REDUCING, Digest, PeerId, Role
 from frogzmq.wire.frames import ChunkHeader
+from frogzmq.wire.limits import LISTED_HASHES
 from frogzmq.wire.messages.collectives import (
     ChunksInFlight,
+    ContributionHash,
     Have,
     OpDone,
     RanksLate,
@@ -65,10 +67,20 @@ class Orphan(NamedTuple):
 def planned_holders(plan: Plan, key: ChunkKey) -> tuple[int, ...]:
     """Return the machines that will hold a chunk according to the plan. Its origin comes first."""
     role, part, index = key
+    if role == HASH_ROLE:
+        origin = plan.parts[part].host
+        return (origin, *plan.part_targets(part, 0)) if plan.is_replicated else (origin,)
     if role == Role.PART:
         return (plan.origin(*key), *plan.part_targets(part, index))
     reducers = () if plan.descriptor.kind in REDUCING else plan.reducers(index)
     return tuple(dict.fromkeys((plan.sender(index), *reducers, *plan.receivers(index))))
+
+
+def _find_chunks(op: Op, host: int, digests: list[tuple[int, str]]) -> list[ChunkKey]:
+    """Return the chunks that `host` has requested as (part, digest), as far as they are known here."""
+    spans = {part: op.hashes.find(part, host) for part in dict(digests)}
+    found = [(part, spans[part].get(Digest(bytes.fromhex(digest)))) for part, digest in digests]
+    return [(Role.PART, part, span) for part, span in found if span is not None]
 
 
 class Repairs:
@@ -79,6 +91,9 @@ class Repairs:
     to a *holder*, which is any machine that has the missing chunks. Holders are known from `Have`, which
     machines publish for delayed operations, and from watermarks, because a machine that has completed an
     operation has all its chunks.
+
+    In mode `faithful`, `Have` also passes on contribution hashes, and `Want` names chunks by their digests
+    once those are known. This is eager push with lazy repair, as in Plumtree (Leitão et al. 2007).
 
     `last_chunk_at` is shared by all groups and holds the arrival time of the latest chunk from each peer.
     """
@@ -108,7 +123,7 @@ class Repairs:
             case Want():
                 self._on_want(host, message, now, out)
             case Have():
-                self._on_have(host, message, now)
+                self._on_have(host, message, now, out)
             case ChunksInFlight():
                 self._on_chunks_in_flight(host, message, now)
             case RanksLate():
@@ -121,10 +136,14 @@ class Repairs:
         """
         group = self.group
         plan = op.local_plan.plan
-        announced = op.holders.get(key[1] if key[0] == Role.PART else RESULT_PART, set())
         watermarks = group.host_watermarks
-        sender = plan.previous_hop(group.my_host, *key)
         planned = planned_holders(plan, key)
+        if key[0] == HASH_ROLE:
+            sender = planned[0]
+            announced = set[int]()  # A `Have` would have brought the hash itself.
+        else:
+            sender = plan.previous_hop(group.my_host, *key)
+            announced = op.holders.get(key[1] if key[0] == Role.PART else RESULT_PART, set())
         holders = [
             host
             for host in planned
@@ -144,10 +163,27 @@ class Repairs:
         self, op: Op, host: int, keys: list[ChunkKey], out: list[Effect], *, arrived: bool = False
     ) -> None:
         """Request chunks from a machine. `arrived` means that a copy was received but was corrupted."""
-        self.stats.repairs_asked += len(keys)
+        addresses = {part: op.hashes.addresses(part) for part in {key[1] for key in keys}}
+        positions, digests, hashes = [], [], []
+        for role, part, index in keys:
+            if role == HASH_ROLE:
+                hashes.append(part)
+            elif role == Role.PART and index in addresses[part]:
+                digests.append((part, addresses[part][index].hex()))
+            else:
+                positions.append((role, part, index))
+        self.stats.repairs_asked += len(positions) + len(digests)
         peer = self.group.hosts[host].peer
         self.flow_control.send_credit(peer, out)
-        want = Want(gid=self.group.gid_hex, seq=op.seq, items=keys[:256], arrived=arrived, tag=op.tag.hex())
+        want = Want(
+            gid=self.group.gid_hex,
+            seq=op.seq,
+            items=positions,
+            digests=digests,
+            hashes=hashes,
+            arrived=arrived,
+            tag=op.tag.hex(),
+        )
         out.append(Send(peer, want))
 
     def _on_want(self, host: int, message: Want, now: float, out: list[Effect]) -> None:
@@ -155,11 +191,14 @@ class Repairs:
         group = self.group
         op = group.ops.get(message.seq)
         peer = group.hosts[host].peer
-        if op is not None:
-            if not message.arrived and any(op.has_chunk(item) for item in message.items):
+        if op is not None and op.plan is not None:
+            for part in message.hashes:
+                op.send_hash(part, host, out)
+            keys = [*message.items, *_find_chunks(op, host, message.digests)]
+            if not message.arrived and any(op.has_chunk(key) for key in keys):
                 self.record_request(host, op.seq, now)
             in_flight = False
-            for key in message.items:
+            for key in keys:
                 if key[0] not in (Role.PART, Role.RESULT):
                     continue
                 arrived = message.arrived
@@ -173,7 +212,7 @@ class Repairs:
                 out.append(Send(peer, ChunksInFlight(gid=group.gid_hex, seq=op.seq)))
         late_ranks = self.late_ranks(message.seq)
         # This must come last, because `ChunksInFlight` clears the receiver's list of late ranks.
-        if late_ranks or not message.items:
+        if late_ranks or not (message.items or message.digests):
             out.append(Send(peer, RanksLate(gid=group.gid_hex, seq=message.seq, ranks=late_ranks)))
 
     def late_ranks(self, seq: int) -> list[int]:
@@ -207,8 +246,8 @@ class Repairs:
             op.repair_delay_s = min(op.repair_delay_s, IN_FLIGHT_DELAY_FACTOR * group.settings.repair_after_s)
             self._schedule(op, now + op.repair_delay_s)
 
-    def _on_have(self, host: int, message: Have, now: float) -> None:
-        """Record which chunks another machine holds, and schedule a repair if that adds a new holder.
+    def _on_have(self, host: int, message: Have, now: float, out: list[Effect]) -> None:
+        """Record what another machine holds, and schedule a repair if that adds a new holder.
 
         The repair is not immediate. The original sender may have just been asked, and may still reply that
         the chunks are in flight.
@@ -224,6 +263,11 @@ class Repairs:
             holders.add(host)
         if has_new_holder and op.repair_attempts:
             self._schedule(op, now + self.group.settings.repair_after_s)
+        for part, hash_ in message.hashes:
+            op.on_hash(
+                ContributionHash(gid=message.gid, seq=op.seq, part=part, hash=hash_, tag=message.tag), out
+            )
+        self.group.update_op(op, now, out)
 
     def on_reconnect(self, now: float) -> None:
         """Reset the repair backoff after a link to a machine was reestablished.
@@ -304,24 +348,29 @@ class Repairs:
                 self._send_want(op, host, [], out)
 
     def _publish_have(self, op: Op, out: list[Effect]) -> None:
-        """Publish which chunks of a delayed operation are here, in case another machine is missing them."""
+        """Publish which chunks and hashes of a delayed operation are here, in case others lack them."""
         if op.plan is None:
             return
         complete_parts = [part for part, remaining in op.chunks_left_by_part.items() if remaining == 0]
         receives = op.local_plan.receives
         # Whether every piece that this machine receives is done (`a <= b` means "a implies b").
         has_results = any(receives) and all(map(int.__le__, receives, op.piece_done))
-        out.append(
-            Publish(
-                Have(
-                    peer=self.group.me,
-                    gid=self.group.gid_hex,
-                    seq=op.seq,
-                    parts=complete_parts,
-                    results=has_results,
-                )
-            )
+        group = self.group
+        hashes = [
+            (part.index, held.hash.hex())
+            for part in op.plan.parts[:LISTED_HASHES]
+            if op.plan.is_replicated and (held := op.hashes.held_for(part.index, group.my_host))
+        ]
+        have = Have(
+            peer=group.me,
+            gid=group.gid_hex,
+            seq=op.seq,
+            parts=complete_parts,
+            results=has_results,
+            hashes=hashes,
+            tag=op.tag.hex(),
         )
+        out.append(Publish(have, [host.peer for host in group.hosts if host.peer != group.me]))
 
     def record_request(self, host: int, seq: int, now: float) -> None:
         """Record that a machine requested chunks that were already sent.

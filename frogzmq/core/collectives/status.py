@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from frogzmq.core.collectives.group import Group
-from frogzmq.core.collectives.op import Op
+from frogzmq.core.collectives.op import HASH_ROLE, ChunkKey, Op
 from frogzmq.core.collectives.receipts import OpRecord, receipt_digest
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.plan import Plan
@@ -55,7 +55,8 @@ def _explain_remote(group: Group, op: Op, peers: PeerTable) -> list[str]:
     If some machines have reported late ranks, those ranks are the cause, and the other reachable machines are
     not listed.
     """
-    missing_hosts = set(op.missing_chunks())
+    missing = op.missing_chunks()
+    missing_hosts = set(missing)
     if op.local_plan.plan.routes:  # A late rank's data may come through another machine.
         missing_hosts.update(host for host, late in op.late_remote_ranks.items() if late)
     cause_known = any(op.late_remote_ranks.get(host) for host in missing_hosts)
@@ -69,9 +70,16 @@ def _explain_remote(group: Group, op: Op, peers: PeerTable) -> list[str]:
         elif not is_up or not cause_known:
             state = "alive" if is_up else "not reachable"
             reasons.append(
-                f"{group.machine_text(host)} is {state} and its contribution has not fully arrived"
+                f"{group.machine_text(host)} is {state} and {_describe_missing(op, missing.get(host, []))}"
             )
     return reasons
+
+
+def _describe_missing(op: Op, keys: list[ChunkKey]) -> str:
+    if not keys or any(role != HASH_ROLE for role, _, _ in keys):
+        return "its contribution has not fully arrived"
+    ranks = [rank for _, part, _ in keys for rank in op.local_plan.plan.parts[part].ranks]
+    return f"the contribution hash of {format_ranks(ranks)} has not arrived"
 
 
 def group_snapshot(group: Group, now: float) -> dict[str, Any]:
@@ -236,7 +244,12 @@ def _op_snapshot(group: Group, op: Op, now: float) -> dict[str, Any]:
             for part in plan.parts
             if part.host == group.my_host or part.index in op.local_plan.chunks_per_part
         ]
-        missing = [rank for part in expected_parts for rank in part.ranks if rank not in seen]
+        missing = [
+            rank
+            for part in expected_parts
+            for rank in part.ranks
+            if rank not in seen or part.index in op.hashes.unverified
+        ]
     return {
         "seq": op.seq,
         "what": plan.descriptor.describe() if plan is not None else "not called on this machine yet",

@@ -25,11 +25,11 @@ from frogzmq.core.plan.spans import (
     split_spans,
 )
 from frogzmq.errors import Mismatch
-from frogzmq.types import Descriptor, Mode, OpKind, Order
+from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order
 from frogzmq.wire.limits import CHUNK_BYTES
 
 # All machines must make identical plans, so increment this whenever the planning rules change.
-PLAN_VERSION = 6
+PLAN_VERSION = 7
 TWO_HOST_SHARD_BYTES = 2 << 20
 """The minimum size at which an all_reduce between two machines is sharded.
 
@@ -141,7 +141,21 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
             spans = split_spans(descriptor.nbytes, owners, weights, max_span_bytes, turn_bytes)
         part_spans = (spans,) * len(parts)
     ring_chunks = ring_chunks_of_spans(part_spans[0], ranges) if ranges else ()
-    plan = Plan(descriptor, hosts, resolved_mode, order, parts, part_spans, layout, ring_chunks)
+    # In mode `auto`, gradients do not pay for hashing, even if their plan is `faithful`.
+    is_exempt = mode == Mode.AUTO and descriptor.kind in REDUCING and largest > small_bytes
+    verifies_hashes = len(hosts) > 1 and resolved_mode == Mode.FAITHFUL and not is_exempt
+    plan = Plan(
+        descriptor,
+        hosts,
+        resolved_mode,
+        order,
+        parts,
+        part_spans,
+        layout,
+        ring_chunks,
+        verifies_hashes=verifies_hashes,
+        announces_hashes=verifies_hashes and largest > small_bytes,
+    )
     return plan if sites is None else Router(plan, sites, mode, site_order).routed
 
 

@@ -102,6 +102,20 @@ class LocalPlan:
         self.first_pieces = [readers.first_piece for readers in self.reader_groups]
         self.initial_next_span = {part.index: 0 for part in local_parts}
         self._init_fast_paths(plan, local_parts, ranks)
+        self._init_hashes()
+
+    def _init_hashes(self) -> None:
+        plan = self.plan
+        self.hashed_spans = {
+            part: plan.spans_for(part, self.my_host)
+            for part in sorted(self.chunks_per_part)
+            if plan.verifies_hashes and plan.parts[part].host != self.my_host
+        }
+        """For each part whose contribution hash is required here, the spans that the hash covers."""
+        self.announced_parts = [
+            part for part, spans in self.hashed_spans.items() if plan.announces_hashes and len(spans) > 1
+        ]
+        """Those of these parts whose hash arrives in a message, instead of in the headers of their chunks."""
 
     def _add_routes(self) -> None:
         """Add the prefixes that this machine produces, and the part chunks that it passes on."""

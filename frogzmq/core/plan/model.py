@@ -126,6 +126,9 @@ class Plan:
     """For order `gloo`, the ring chunk that contains each span. It determines which rank is reduced first."""
     site_of: tuple[int, ...] = ()  # The site of each machine. Empty in a flat plan.
     routes: tuple[Route, ...] = ()  # By piece. Empty in a flat plan.
+    verifies_hashes: bool = False
+    """Whether the result materializes only on contribution hashes. See `core.collectives.hashes`."""
+    announces_hashes: bool = False  # Whether a hash that covers several chunks is sent in its own message.
 
     @cached_property
     def size(self) -> int:
@@ -186,6 +189,16 @@ class Plan:
                     remote_sources = int(self.parts[self.sources(piece)[0][0]].host != host)
                 totals[host] += (stop - start) * remote_sources
         return tuple(totals)
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether every machine needs every part chunk."""
+        kinds = (OpKind.ALL_REDUCE, OpKind.ALL_GATHER, OpKind.BROADCAST)
+        return self.verifies_hashes and self.descriptor.kind in kinds
+
+    def spans_for(self, part: int, host: int) -> list[int]:
+        """Return the spans of a part that a machine computes with."""
+        return [span.index for span in self.part_spans[part] if host in self.consumers(part, span.index)]
 
     def result_nbytes(self, host: int) -> int:
         return self.layout.result_bytes[host] if self.layout is not None else self.descriptor.nbytes

@@ -245,6 +245,10 @@ def _op_events(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int,
             continue  # The transfer began before the subscription.
         if part.host == op.my_host and not digests and not op.complete:
             continue  # The local part is still being hashed.
+        has_hash = plan.is_replicated or part.index in op.local_plan.hashed_spans
+        held = op.hashes.held_for(part.index, op.my_host) if has_hash else None
+        if has_hash and (held is None or part.index in op.hashes.unverified):
+            continue
         offset_s = max(observed_at[rank] for rank in part.ranks)
         fields: dict[str, Any] = {
             "ranks": list(part.ranks),
@@ -253,6 +257,7 @@ def _op_events(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int,
             "after_s": offset_s,
             "chunks": len(digests),
             "digests": [digest.hex() for digest in digests[:64]],
+            "hash": held.hash.hex() if held else "",
         }
         yield part.index, "contribution", offset_s, fields
     if op.done_at:

@@ -63,7 +63,7 @@ class PeerNetwork:
         driver.effects |= {
             effects.Send: lambda effect: transport.send(effect.peer, effect.message),
             effects.SendOnLink: lambda effect: transport.send_link(effect.endpoint, effect.message),
-            effects.Publish: lambda effect: transport.publish(effect.message),
+            effects.Publish: lambda effect: transport.publish(effect.message, effect.peers),
             effects.Dial: lambda effect: transport.dial(effect.endpoint, effect.key),
             effects.Attach: lambda effect: transport.attach(
                 effect.peer, effect.endpoint, effect.pub_endpoint, bulk=effect.bulk

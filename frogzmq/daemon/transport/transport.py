@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -55,7 +56,7 @@ class Transport:
     one that carries its traffic. Messages use the link's control connection, and large chunks use its lanes
     (parallel connections for bulk data).
 
-    *Announcements* are broadcasts that tell all peers which chunks this machine has. They use the control
+    *Announcements* are broadcasts that tell a group which chunks this machine has. They use the control
     connections too, or a single PUB socket if ``pub_port`` is set. They are unrelated to the chunk
     announcements of ``aes_port``.
     """
@@ -357,15 +358,16 @@ class Transport:
             return isinstance(link, Link) and link.encrypted
         return self.listener.is_authenticated(route)
 
-    def publish(self, message: Message) -> None:
-        """Broadcast an announcement to all peers. Delivery is not guaranteed."""
+    def publish(self, message: Message, peers: Iterable[str]) -> None:
+        """Broadcast an announcement to ``peers``, or on the PUB socket. Delivery is not guaranteed."""
         frame = codec.encode(message)
         pub = self.listener.pub
         if pub is not None:
             self.sockets.publish(pub, frame)
             return
-        for link in self.attached.values():
-            self._send(link, frame)
+        for peer in peers:
+            if peer in self.attached:
+                self._send(self.attached[peer], frame)
 
     def send_chunk(
         self,

@@ -48,22 +48,29 @@ class OpDescriptor(OpControl, kind=10):
     tag: MaybeTag = ""  #: The tag of the operation's chunks on the sender's machine.
 
 
-class Manifest(OpControl, kind=11):
-    """Describes a contribution. Sent by the machine that produced it."""
+class ContributionHash(OpControl, kind=11):
+    """The hash of a contribution, without which a ``faithful`` operation does not materialize.
+
+    The machine that produced the contribution sends it alongside the chunks, and any machine that holds it
+    sends it in reply to ``Want``. It is not sent for a single chunk or in a small operation.
+    """
 
     part: Rank  #: Index of the contribution.
-    root: HexDigest  #: Merkle root of the contribution's chunk digests.
-    observed: Annotated[list[tuple[Rank, float]], Field(max_length=limits.GROUP_RANKS)]
-    """``(rank, seconds)`` for each contributing rank: how much later it called the operation than the first
-    rank on its machine.
-    """
+    hash: HexDigest  #: Merkle root of the digests of those chunks that the receiver needs.
+    digests: Annotated[list[HexDigest], Field(max_length=limits.LISTED_HASHES)] = []
+    """Those digests in order; empty if there are too many."""
+    tag: MaybeTag = ""  #: The tag of the operation's chunks on the sender's machine.
 
 
 class Want(OpControl, kind=12):
-    """Requests that chunks be sent or retransmitted."""
+    """Requests that chunks or hashes be sent again. Without chunks, it also asks for ``RanksLate``."""
 
     items: Annotated[list[tuple[RoleNumber, Rank, U32]], Field(max_length=limits.WANT_ITEMS)]
-    """``(role, part, index)`` of each chunk. An empty list only asks for ``RanksLate``."""
+    """``(role, part, index)`` of each chunk whose digest is unknown, or is not unique within its part."""
+    digests: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.WANT_ITEMS)] = []
+    """``(part, digest)`` of each other chunk."""
+    hashes: Annotated[list[Rank], Field(max_length=limits.WANT_ITEMS)] = []
+    """The parts whose ``ContributionHash`` is missing."""
     arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
     tag: MaybeTag = ""  #: The tag that the sender expects the chunks to have.
 
@@ -79,7 +86,7 @@ class RanksLate(OpControl, kind=36):
 
 
 class Have(Control, kind=13):
-    """Announces which chunks of an operation the sender holds."""
+    """Announces which chunks and contribution hashes of a delayed operation the sender holds."""
 
     peer: HexId  #: The sender.
     gid: HexGroup
@@ -87,6 +94,11 @@ class Have(Control, kind=13):
     parts: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
     """Parts for which the sender holds every chunk that the plan requires on its machine."""
     results: bool = False  #: Whether the same is true of the result chunks.
+    hashes: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.LISTED_HASHES)] = []
+    """``(part, contribution hash)`` for the sender's own parts and those that it has heard of, if all
+    machines need the same chunks. The hash of a single chunk is its digest.
+    """
+    tag: MaybeTag = ""  #: The tag of the operation's chunks on the sender's machine.
 
 
 class OpDone(GroupControl, kind=14):

@@ -275,8 +275,8 @@ class SimPeer:
             self.post(self.attached[effect.peer], effect.message)
 
     def _publish(self, effect: effects.Publish) -> None:
-        for endpoint in self.attached.values():
-            self.post(endpoint, effect.message)
+        for peer in effect.peers:
+            self._send(effects.Send(peer, effect.message))
 
     def _ignore(self, _: effects.Effect) -> None:
         """Ignore an effect that only matters for monitoring or for real connections."""

@@ -174,7 +174,7 @@ def test_announcements_arrive_over_ipv6(resolver: FakeResolver, tmp_path: Path, 
             connect_nodes(one, two)
 
         def announced() -> bool:
-            two.transport.publish(have)
+            two.transport.publish(have, [one.who.peer])
             return have in one.received
 
         poll_until(announced, one, two)
