@@ -396,6 +396,10 @@ class PeerConfig(BaseModel):
     """Directory for the arena's files. Defaults to `/dev/shm` on Linux if it has enough space, and otherwise
     to the runtime directory. Each machine uses its own subdirectory. A relative path is relative to the
     directory of the settings file."""
+    gather_cache_bytes: Annotated[Size, Field(ge=0, le=1 << 48)] | None = None
+    """Limit on the [gather cache](networking.md#the-gather-cache), which holds repeated all-gathers,
+    for all jobs together. `0` turns the cache off. Defaults to a quarter of the available memory where the
+    kernel can reclaim the cache, and to no cache elsewhere. It is not allocated in advance."""
     store_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 60)] = DEFAULT_STORE_BYTES
     """Size limit of the [store](../guides/store.md). The least recently used content is evicted to stay
     within it. Files that are shared in place do not count, but a download in progress does."""

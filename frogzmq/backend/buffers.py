@@ -158,8 +158,10 @@ def check_output(tensor: Tensor) -> None:
         max_offset += stride * (count - 1)
 
 
-def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[], None] | None]:
-    """Prepare ``tensors`` to receive a result.
+def output_buffers(
+    tensors: Sequence[Tensor], *, keep_contents: bool = False
+) -> tuple[list[Bytes], Callable[[], None] | None]:
+    """Prepare ``tensors`` to receive a result. With ``keep_contents``, the buffers start with their data.
 
     Returns one byte buffer per tensor, and a function to call once the buffers are filled. That function
     copies staged results into the tensors that are not plain. It is None if all tensors are plain. Any thread
@@ -172,7 +174,7 @@ def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[],
             sinks.append(as_bytes(tensor))
             continue
         check_output(tensor)
-        staging = OutputStaging(as_carrier_dtype(tensor.detach()))
+        staging = OutputStaging(as_carrier_dtype(tensor.detach()), keep_contents=keep_contents)
         write_backs.append(staging.write_back)
         sinks.append(as_bytes(staging.staged))
     if not write_backs:

@@ -199,7 +199,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
         if root == self._group.rank:  # The root only sends, so it gets no output buffers.
             return self._post(descriptor, read_bytes(tensor), [tensor], opts, timeout, ((), None))
-        return self._post(descriptor, None, [tensor], opts, timeout)
+        buffers = output_buffers([tensor], keep_contents=self._group.compares_output(descriptor))
+        return self._post(descriptor, None, [tensor], opts, timeout, buffers)
 
     # ------------------------------------------------------------------------- gathering
     @collective("all_gather")
@@ -607,7 +608,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         sinks, finish = output_buffers(outputs) if buffers is None else buffers
         timeout_s = _timeout_of(opts, timeout)
         waits = _is_synchronous(opts)
-        op = self._group.post(descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits)
+        reuse = descriptor.kind == OpKind.BROADCAST
+        op = self._group.post(
+            descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits, reuse=reuse
+        )
         count_step(self._group)
         return self._track_work(FrogWork(op, outputs, _OP_NAMES[descriptor.kind], descriptor.root))
 

@@ -31,8 +31,9 @@ from frogzmq.memory.client import BYTE, Bytes, LeasedBlock
 from frogzmq.platform import forks, processes
 from frogzmq.types import Descriptor, OpKind
 from frogzmq.wire import limits, local
+from frogzmq.wire.blocks import SMALL_BROADCAST_BYTES
 from frogzmq.wire.frames import MESSAGE_SEQ
-from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
+from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, REUSE
 from frogzmq.wire.messages.collectives import ExplainReply, Freed, LocalVerified, Result
 from frogzmq.wire.messages.groups import Failed, JoinGroup, LocalSites
 
@@ -157,6 +158,7 @@ class GroupHandle:
         finish: Callable[[], None] | None = None,
         fence: bool = False,
         waits: bool = False,
+        reuse: bool = False,
     ) -> OpHandle | Series:
         """Start the group's next collective.
 
@@ -172,6 +174,8 @@ class GroupHandle:
             fence: Whether to start only after all earlier operations of the group are done on this rank.
             waits: Whether the caller will wait for the result right away. If so, this call may run the
                 operation on the intranode fast path and return after it is done.
+            reuse: Whether a large broadcast skips what the receivers' output buffers already hold. All ranks
+                should pass the same value, and each receiver one buffer.
 
         Returns:
             A handle to wait for. It is a `Series` if the collective is split into segments.
@@ -198,6 +202,8 @@ class GroupHandle:
             op.finish = finish
             op.fence = fence
             ops = [op]
+        if reuse:
+            self._allow_reuse(ops)
         is_held = self.intranode is not None and self._hold(self.intranode, ops, waits)
         self._enqueue(ops)
         if descriptor.root >= 0:
@@ -213,6 +219,22 @@ class GroupHandle:
         if self._queue or self._has_demand:
             self.start_queued()
         return handle
+
+    def compares_output(self, descriptor: Descriptor) -> bool:
+        """Return whether a broadcast with `reuse` reads this rank's output buffer before it writes it.
+
+        That is true of the first rank on each machine other than the root's.
+        """
+        if descriptor.nbytes <= SMALL_BROADCAST_BYTES or not 0 <= descriptor.root < self.size:
+            return False
+        machine = self.machines[self.rank]
+        return machine != self.machines[descriptor.root] and self.machines.index(machine) == self.rank
+
+    def _allow_reuse(self, ops: Sequence[OpHandle]) -> None:
+        for op in ops:
+            op.reuse = op.descriptor.kind == OpKind.BROADCAST and op.descriptor.nbytes > SMALL_BROADCAST_BYTES
+            if op.reuse and len(op.sinks) == 1 and self.compares_output(op.descriptor):
+                op.src = op.sinks[0]
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""
@@ -475,7 +497,8 @@ class GroupHandle:
         # The arguments after the flags are the arena segment, the offset, the size and the bytes that are
         # ready.
         if src is None:
-            send(local.encode_post(self.handle, op.seq, NODATA, 0, 0, 0, 0, encoded))
+            flags = NODATA | REUSE if op.reuse else NODATA
+            send(local.encode_post(self.handle, op.seq, flags, 0, 0, 0, 0, encoded))
         elif block is None:
             size = len(src)
             send(local.encode_post(self.handle, op.seq, INLINE, 0, 0, size, size, encoded, src.tobytes()))
@@ -494,9 +517,12 @@ class GroupHandle:
         send = client.connection.send
         view = client.arena.view(block.seg, block.off, size)
         client.posted.hold(self.handle, op.seq, block)
+        flags = REUSE if op.reuse else 0
+        # An old output is copied at once, because the peer writes the result into the same block.
+        step_bytes = size if op.reuse and op.descriptor.root != self.rank else COPY_STEP_BYTES
         try:
-            for start in range(0, size, COPY_STEP_BYTES):
-                stop = min(start + COPY_STEP_BYTES, size)
+            for start in range(0, size, step_bytes):
+                stop = min(start + step_bytes, size)
                 for copy_start, copy_stop in (
                     (start, min(stop, own_range[0])),
                     (max(start, own_range[1]), stop),
@@ -505,7 +531,11 @@ class GroupHandle:
                         np.copyto(view[copy_start:copy_stop], src[copy_start:copy_stop])
                 if start == 0:
                     encoded = op.descriptor.encoded
-                    send(local.encode_post(self.handle, op.seq, 0, block.seg, block.off, size, stop, encoded))
+                    send(
+                        local.encode_post(
+                            self.handle, op.seq, flags, block.seg, block.off, size, stop, encoded
+                        )
+                    )
                 elif op.done:
                     return
                 else:

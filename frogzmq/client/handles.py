@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from frogzmq.digests import TensorHasher
 from frogzmq.errors import DeadlineExceeded, FrogError, WireError
 from frogzmq.memory.client import ArenaMap, Bytes
-from frogzmq.types import Descriptor
+from frogzmq.types import Descriptor, OpKind
 
 
 class Waitable(Protocol):
@@ -194,6 +194,8 @@ class OpHandle(Handle):
     Attributes:
         descriptor: The collective's kind, reduce op, dtype, shape and root.
         fence: Whether the operation starts only after the group's earlier operations are done on this rank.
+        reuse: Whether this is a broadcast that skips what its receivers hold. On a receiver, `src` is then
+            None or the output buffer.
         first: The sequence number of the first segment of the same collective, or `seq` if it is not split.
         own: The block that this rank sends to itself, if it is copied directly from `src` to `sinks`.
         own_at: The byte offset of `own` in the result.
@@ -202,7 +204,7 @@ class OpHandle(Handle):
             have been overwritten, so the operation cannot fall back to the peer.
     """
 
-    __slots__ = ("committed", "descriptor", "fence", "first", "own", "own_at", "tally")
+    __slots__ = ("committed", "descriptor", "fence", "first", "own", "own_at", "reuse", "tally")
 
     def __init__(
         self,
@@ -216,6 +218,7 @@ class OpHandle(Handle):
         self.descriptor = descriptor
         self.deadline = time.monotonic() + timeout_s
         self.fence = False
+        self.reuse = False
         self.first = 0
         self.own: Bytes | None = None
         self.own_at = 0
@@ -235,11 +238,21 @@ class OpHandle(Handle):
         """Set `own` to the block that bypasses the peer, and return its `(start, stop)` range in `src`."""
         if self.src is None:
             return 0, 0
+        if self.descriptor.kind == OpKind.ALL_GATHER:
+            self._keep_own_slot(self.src)
         start, stop, result_offset = self.descriptor.self_send_range(self.group.rank, self.group.size)
         if stop > start:
             self.own = self.src[start:stop]
             self.own_at = result_offset
         return start, stop
+
+    def _keep_own_slot(self, src: Bytes) -> None:
+        """Use an input that is its own slot of the output, as FSDP's is. numpy then skips the copy."""
+        offset = self.group.rank * len(src)
+        is_flat = len(self.sinks) == 1 and not self.descriptor.splits
+        if is_flat and self.sinks[0].ctypes.data + offset == src.ctypes.data:
+            self.own = src
+            self.own_at = offset
 
     def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
         """Copy the result from the arena to the output buffers, from byte `taken` up to byte `ready`.

@@ -14,6 +14,7 @@ from frogzmq.core.plan import LocalPlan
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages.base import Message
+from frogzmq.wire.messages.collectives import WantBlocks
 from frogzmq.wire.messages.heartbeats import Heartbeat
 from frogzmq.wire.messages.jobs import JobJson
 from frogzmq.wire.messages.pairing import HostRecord
@@ -85,6 +86,7 @@ class SendChunk:
 
     peer: PeerId
     header: ChunkHeader
+    request: WantBlocks | None = None  # The request that this chunk answers.
 
 
 @dataclass(slots=True)

@@ -265,6 +265,34 @@ class ChunkRejected:
 
 
 @dataclass(slots=True)
+class ReferencesReceived:
+    """A sparse chunk arrived. If it is needed, `ChunkRebuilt` or `BlocksMissing` follows later."""
+
+    peer: PeerId
+    header: ChunkHeader
+    included_bytes: int
+
+
+@dataclass(slots=True)
+class ChunkRebuilt:
+    """The driver has completed a sparse chunk, and has stored it if it matches its digest."""
+
+    peer: PeerId
+    header: ChunkHeader
+    is_intact: bool
+
+
+@dataclass(slots=True)
+class BlocksMissing:
+    """The driver lacks these blocks of a sparse chunk."""
+
+    peer: PeerId
+    header: ChunkHeader
+    blocks: list[int]
+    has_cache: bool
+
+
+@dataclass(slots=True)
 class RankJoined:
     """A local process asks to join a process group as one of its ranks."""
 
@@ -413,6 +441,9 @@ Event: TypeAlias = (
     | Received
     | ChunkReceived
     | ChunkRejected
+    | ReferencesReceived
+    | ChunkRebuilt
+    | BlocksMissing
     | RankJoined
     | RankPosted
     | RankReady

@@ -131,6 +131,9 @@ class PeerCore:
             events.DistanceMeasured: self._groups.on_distance_measured,
             events.ChunkReceived: self._on_chunk,
             events.ChunkRejected: self._on_chunk_rejected,
+            events.ReferencesReceived: self._on_references,
+            events.ChunkRebuilt: self._on_chunk_rebuilt,
+            events.BlocksMissing: self._on_blocks_missing,
             events.Received: self._on_message,
             events.LinkReceived: self._on_message,
             events.Tick: self._tick,
@@ -198,7 +201,6 @@ class PeerCore:
         # Replace the last field, `done`. This is faster than `_replace`.
         effect.header = tuple.__new__(ChunkHeader, (*header[:-1], watermark))
         self.stats.chunks_sent += 1
-        self.stats.chunk_bytes_sent += header.size
         return effect
 
     @property
@@ -318,30 +320,67 @@ class PeerCore:
             self.stats.duplicates += 1
         return accepted
 
+    def needs_chunk(self, header: ChunkHeader) -> bool:
+        """Return whether an operation that is known here is missing a chunk."""
+        group = self.groups.get(header.gid)
+        op = None if group is None else group.ops.get(header.seq)
+        return op is not None and op.needs_chunk(header)
+
     def _on_chunk(self, event: events.ChunkReceived, now: float, out: list[Effect]) -> None:
         """Handle a received chunk, including one whose payload was dropped because `accepts` declined it."""
-        self._count_received_chunk(event.peer, event.header, now, out)
+        self._count_received_chunk(event.peer, event.header, event.header.size, now, out)
+        self._dispatch_chunk(event, now, out)
+
+    def _on_references(self, event: events.ReferencesReceived, now: float, out: list[Effect]) -> None:
+        self._count_received_chunk(event.peer, event.header, event.included_bytes, now, out)
+        self._dispatch_chunk(event, now, out)
+
+    def _on_chunk_rebuilt(self, event: events.ChunkRebuilt, now: float, out: list[Effect]) -> None:
+        self._groups.last_chunk_at[event.peer] = now
+        if event.is_intact:
+            self._dispatch_chunk(events.ChunkReceived(event.peer, event.header), now, out)
+        else:
+            self._reject_chunk(event.peer, event.header, now, out)
+
+    def _on_blocks_missing(self, event: events.BlocksMissing, now: float, out: list[Effect]) -> None:
+        group = self.groups.get(event.header.gid)
+        if group is not None:
+            group.repairs.request_blocks(event, now, out)
+
+    def _dispatch_chunk(
+        self, event: events.ChunkReceived | events.ReferencesReceived, now: float, out: list[Effect]
+    ) -> None:
         group = self.groups.get(event.header.gid)
         if group is not None:
             group.on_chunk(event, now, out)
             if group.all_ranks_left:
                 self._groups.release(group, now, out)
 
-    def _count_received_chunk(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
+    def _count_received_chunk(
+        self, peer: PeerId, header: ChunkHeader, nbytes: int, now: float, out: list[Effect]
+    ) -> None:
         """Update counters, liveness and flow control for a received chunk, whether or not it is used."""
         self.stats.chunks_received += 1
-        self.stats.chunk_bytes_received += header.size
+        self.stats.chunk_bytes_received += nbytes
         self._groups.last_chunk_at[peer] = self.store_links.last_training_at = now
-        self.peers.on_traffic(peer, now, header.size)
+        self.peers.on_traffic(peer, now, nbytes)
         self.flow_control.on_chunk_received(peer, header, out)
 
+    def count_sent_bytes(self, peer: PeerId, header: ChunkHeader, included_bytes: int) -> None:
+        """Record how much of a chunk that may omit blocks the driver has really sent."""
+        self.stats.chunk_bytes_sent += included_bytes
+        self.flow_control.on_omitted(peer, header.size - included_bytes)
+
     def _on_chunk_rejected(self, event: events.ChunkRejected, now: float, out: list[Effect]) -> None:
-        self._count_received_chunk(event.peer, event.header, now, out)
+        self._count_received_chunk(event.peer, event.header, event.header.size, now, out)
+        self._reject_chunk(event.peer, event.header, now, out)
+
+    def _reject_chunk(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
         self.stats.rejected_chunks += 1
-        self.stats.count_rejection(event.peer)
-        group = self.groups.get(event.header.gid)
-        if group is not None and event.peer in group.host_of:
-            group.on_chunk_rejected(event.peer, event.header, now, out)
+        self.stats.count_rejection(peer)
+        group = self.groups.get(header.gid)
+        if group is not None and peer in group.host_of:
+            group.on_chunk_rejected(peer, header, now, out)
 
     def _on_credit(self, peer: PeerId, message: Credit, now: float, out: list[Effect]) -> None:
         self.store_links.last_training_at = now

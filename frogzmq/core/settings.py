@@ -89,6 +89,7 @@ class Counters:
     bytes_saved: int = 0  # What compression saved of `chunk_bytes_sent` and `store_bytes_sent`.
     chunks_received: int = 0
     chunk_bytes_received: int = 0
+    bytes_reused: int = 0  # Blocks that did not travel, because this machine had them.
     store_bytes_sent: int = 0  # Chunks of the store, before compression. Not part of `chunk_bytes_sent`.
     store_bytes_received: int = 0
     duplicates: int = 0  # Chunks that were already present or not expected.

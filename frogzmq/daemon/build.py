@@ -105,6 +105,7 @@ class Peer:
         self._cleanups.append(arena.close)
 
         self.driver = driver = Driver(core, workers, clock, arena)
+        driver.gather_cache_bytes = config.gather_cache_bytes
         self.network = driver.network = network = PeerNetwork(driver, transport, workers)
         network.uplink.tunes_congestion_control = config.congestion == "auto"
         # Plaintext chunks could be modified in transit, and would have to be decompressed before their digest

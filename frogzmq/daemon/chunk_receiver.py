@@ -18,6 +18,7 @@ from frogzmq.daemon.workers import ChunkTasks
 from frogzmq.digests import NO_DIGEST, digest_chunk, matches
 from frogzmq.errors import WireError
 from frogzmq.types import PeerId, Role
+from frogzmq.wire.blocks import SparseChunk
 from frogzmq.wire.frames import ChunkHeader
 
 log = logging.getLogger("frogzmq.peer")
@@ -27,7 +28,7 @@ class EncodedChunk(NamedTuple):
     """A received chunk whose payload has not been decrypted or decompressed yet."""
 
     header: ChunkHeader
-    decode: Callable[[], memoryview]  # Returns the payload or raises ``WireError``. Any thread may call it.
+    decode: Callable[[], memoryview | SparseChunk]  # May raise ``WireError``. Any thread may call it.
     is_authenticated: bool  # Whether ``decode`` verifies an AES-GCM tag.
     on_invalid: Callable[[WireError], None]  # To be called in the event loop if ``decode`` has raised.
 
@@ -40,7 +41,7 @@ class _Arrival:
     header: ChunkHeader
     chunk: EncodedChunk
     write: Callable[[memoryview], None] | None = None  # copies the verified payload to its destination
-    payload: memoryview = field(init=False)
+    payload: memoryview | SparseChunk = field(init=False)
     is_intact: bool = False
     error: WireError | None = None  # why the payload could not be decoded
 
@@ -77,7 +78,7 @@ class ChunkReceiver:
             driver.handle_internal_error(header, error)
 
     def on_encoded_chunk(self, peer: PeerId, chunk: EncodedChunk) -> None:
-        """Handle an encrypted or compressed chunk. If it is authenticated, it may have ``NO_DIGEST``.
+        """Handle an encrypted, compressed or sparse chunk. If it is authenticated, it may have ``NO_DIGEST``.
 
         A chunk that is not needed is not decoded. Only its header is used, which came over the sender's link.
         """
@@ -113,7 +114,7 @@ class ChunkReceiver:
         except WireError as error:
             arrival.error = error
             return arrival
-        if header.role == Role.STORE:
+        if header.role == Role.STORE or isinstance(payload, SparseChunk):
             return arrival
         if arrival.chunk.is_authenticated and header.digest == NO_DIGEST and header.role != Role.MESSAGE:
             arrival.is_intact = True
@@ -132,6 +133,8 @@ class ChunkReceiver:
             self._driver.messages.end_write(header)
         if arrival.error is not None:
             arrival.chunk.on_invalid(arrival.error)
+        elif isinstance(arrival.payload, SparseChunk):
+            self._driver.reference_receiver.on_chunk(peer, header, arrival.payload)
         elif header.role == Role.STORE:
             self.on_store_chunk(peer, header, arrival.payload)
         elif not arrival.is_intact:

@@ -27,11 +27,15 @@ from frogzmq.daemon.workers import BACKGROUND_PRIORITY, Workers
 from frogzmq.digests import NO_DIGEST
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.memory.arena import Arena
-from frogzmq.types import Digest, GroupId, PeerId, Role
+from frogzmq.types import Descriptor, Digest, GroupId, OpKind, PeerId, Role
+from frogzmq.wire.blocks import Sparsifier
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages.base import Control
 
-if TYPE_CHECKING:  # both need numpy
+if TYPE_CHECKING:  # these need numpy
+    from frogzmq.daemon.reuse.receiving import ReferenceReceiver
+    from frogzmq.daemon.reuse.sending import ReferenceSender
+    from frogzmq.memory.client import Bytes
     from frogzmq.memory.message_buffers import MessageBuffers
     from frogzmq.memory.op_buffers import DataPlane
 
@@ -58,6 +62,14 @@ class DriverNetwork(Protocol):
         ``dtype`` is None for point-to-point messages between ranks. If the header has ``NO_DIGEST`` and the
         chunk cannot be authenticated after all, this method computes the digest.
         """
+
+    def send_sparse_chunk(
+        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str, sparsify: Sparsifier
+    ) -> None:
+        """Send what ``sparsify`` leaves of a chunk, and report that with ``PeerCore.count_sent_bytes``."""
+
+    def is_faster_than_hashing(self, peer: PeerId) -> bool:
+        """Return whether the link to ``peer`` is known to be too fast for references to save time."""
 
     def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
         """Return whether a chunk of ``size`` bytes for ``peer`` is expected to carry an AES-GCM tag."""
@@ -121,6 +133,7 @@ class Driver:
             effects.LogDeparture: lambda effect: None,  # only the ``EventLog`` observes it
             effects.Fault: self._report_internal_error,
         }
+        self.gather_cache_bytes: int | None = None  # None for the default
         self.records_digests = False  # whether a monitor needs the digests of all part chunks
         self.deadline_dirty = True  # The core's deadline may have changed. The event loop resets this flag.
         # Groups whose deadline may have moved earlier through a hot-path event. Those events do not set
@@ -150,11 +163,25 @@ class Driver:
 
         return MessageBuffers(self.arena)
 
+    @cached_property
+    def reference_sender(self) -> ReferenceSender:
+        from frogzmq.daemon.reuse.sending import ReferenceSender
+
+        return ReferenceSender()
+
+    @cached_property
+    def reference_receiver(self) -> ReferenceReceiver:
+        from frogzmq.daemon.reuse.receiving import ReferenceReceiver
+        from frogzmq.memory.block_cache import BlockCache, default_limit
+
+        cache = BlockCache(default_limit() if self.gather_cache_bytes is None else self.gather_cache_bytes)
+        return ReferenceReceiver(self.core, self.feed, self.workers, self.plane, cache)
+
     def preload_buffers(self) -> None:
         """Import and create the buffers when a rank connects, so that this overlaps with its rendezvous."""
         if "plane" not in vars(self):
             gc.disable()  # speeds up the imports, as in ``__main__``
-            _ = self.plane, self.messages
+            _ = self.plane, self.messages, self.reference_sender, self.reference_receiver
             gc.freeze()
             gc.enable()
 
@@ -288,16 +315,43 @@ class Driver:
                 payload = self.plane.payload(header)
         except LookupError:  # The operation failed earlier in the same list of effects.
             self.core.stats.drops += 1
-        else:
-            dtype = None if op is None else op.local_plan.plan.chunk_dtype(header.role, header.part)
-            self.network.send_chunk(effect.peer, header, payload, dtype)
+            return
+        dtype = None
+        if op is not None:
+            dtype = op.local_plan.plan.chunk_dtype(header.role, header.part)
+            may_omit = self._uses_references(op, effect.peer) and header.digest != NO_DIGEST
+            if may_omit and (sparsify := self.reference_sender.prepare(effect)):
+                self.network.send_sparse_chunk(effect.peer, header, payload, dtype, sparsify)
+                return
+        self.core.stats.chunk_bytes_sent += header.size
+        self.network.send_chunk(effect.peer, header, payload, dtype)
+
+    def _uses_references(self, op: effects.OpenOp, peer: PeerId) -> bool:
+        if not op.local_plan.plan.allows_references:
+            return False
+        return bool(self.gather_cache_bytes) or not self.network.is_faster_than_hashing(peer)
 
     # ----------------------------------------------------------------------- ops
     def _open_op(self, effect: effects.OpenOp) -> None:
         # The group is missing if an internal error ended it earlier in the same list of effects.
         if effect.gid in self.core.groups:
-            self.plane.open(effect.gid, effect.seq, effect.local_plan)
+            self.plane.open(effect.gid, effect.seq, effect.local_plan, contiguous=effect.keeps_receipt)
             self.ops[effect.gid, effect.seq] = effect
+            plan = effect.local_plan.plan
+            if plan.allows_references:
+                self.reference_receiver.open_op(effect.gid, effect.seq, effect.local_plan)
+                if plan.descriptor.kind == OpKind.ALL_GATHER and self.gather_cache_bytes != 0:
+                    self.reference_sender.add_op(effect.gid, effect.seq, plan.descriptor)
+
+    def allow_reuse(self, gid: GroupId, seq: int, descriptor: Descriptor) -> None:
+        """Let a broadcast skip what its receivers hold. Call this before feeding ``RankPosted``."""
+        if gid in self.core.groups:
+            self.reference_sender.add_op(gid, seq, descriptor)
+
+    def put_old_output(self, gid: GroupId, seq: int, rank: int, data: Bytes) -> None:
+        """Register a writable copy of the tensor into which a local rank receives such a broadcast."""
+        self.plane.put_old_output(gid, seq, rank, data)
+        self.reference_receiver.put_old_output(gid, seq, data.data)
 
     def _needs_digest(self, op: effects.OpenOp, role: Role, targets: tuple[int, ...], size: int) -> bool:
         """Return whether a chunk for the machines ``targets`` must be hashed.
@@ -306,7 +360,8 @@ class Driver:
         """
         if op.keeps_receipt or op.local_plan.plan.verifies_hashes or not op.local_plan.has_one_receiver(role):
             return True
-        return not self.network.authenticates_chunks(op.local_plan.plan.hosts[targets[0]].peer, size)
+        peer = op.local_plan.plan.hosts[targets[0]].peer
+        return self._uses_references(op, peer) or not self.network.authenticates_chunks(peer, size)
 
     def _reduce_part(self, effect: effects.ReducePart) -> None:
         op = self.ops.get((effect.gid, effect.seq))
@@ -319,7 +374,11 @@ class Driver:
             num_inputs = len(plan.parts[effect.part].ranks if fold is None else fold.inputs)
             size = (stop - start) * num_inputs if hashed or num_inputs > 1 else 0
             task = partial(self.plane.reduce_part, effect.gid, effect.seq, effect.part, effect.span, hashed)
-            self._run_task(size, effect.seq, task, self._on_reduced, effect)
+            if plan.allows_references and size <= self.workers.offload_threshold_bytes:
+                # The link would be idle while all chunks that are ready were hashed in one go.
+                self.workers.defer((lambda *_: self._on_reduced(effect, task()), effect))
+            else:
+                self._run_task(size, effect.seq, task, self._on_reduced, effect)
 
     def _reduce_piece(self, effect: effects.ReducePiece) -> None:
         op = self.ops.get((effect.gid, effect.seq))
@@ -336,8 +395,14 @@ class Driver:
                 size = 0
             targets = op.local_plan.result_targets[effect.piece]
             hashed = effect.will_send and self._needs_digest(op, Role.RESULT, targets, stop - start)
-            task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, hashed)
+            task = partial(self._make_piece, op, effect.piece, hashed)
             self._run_task(size, effect.seq, task, self._on_reduced, effect)
+
+    def _make_piece(self, op: effects.OpenOp, piece: int, hashed: bool) -> Digest | None:
+        digest = self.plane.reduce(op.gid, op.seq, piece, hashed)
+        if op.local_plan.plan.descriptor.kind == OpKind.ALL_GATHER:
+            self.reference_receiver.remember(op.gid, op.seq, piece)
+        return digest
 
     def _on_reduced(self, effect: effects.ReducePart | effects.ReducePiece, digest: Digest | None) -> None:
         if (effect.gid, effect.seq) not in self.ops:
@@ -369,6 +434,8 @@ class Driver:
     def _close_op(self, effect: effects.CloseOp) -> None:
         self.ops.pop((effect.gid, effect.seq), None)
         self._drop_queued_chunks(effect.gid, effect.seq)
+        self.reference_sender.close_op(effect.gid, effect.seq)
+        self.reference_receiver.close_op(effect.gid, effect.seq)
         self.ranks.freed(effect.gid, effect.seq, self.plane.close(effect.gid, effect.seq))
 
     def _close_group(self, effect: effects.CloseGroup) -> None:
@@ -376,6 +443,8 @@ class Driver:
             self.ops.pop((effect.gid, seq), None)
             self.ranks.freed(effect.gid, seq, ranks)
         self.ranks.forget(effect.gid)
+        self.reference_sender.close_group(effect.gid)
+        self.reference_receiver.close_group(effect.gid)
         self._drop_queued_chunks(effect.gid)
         log.info("Closed group %s on this machine.", effect.gid.hex()[:8])
 

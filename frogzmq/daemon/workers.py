@@ -50,6 +50,7 @@ class Workers(Protocol):
     offload_threshold_bytes: int
 
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None: ...
+    def defer(self, tag: tuple[Any, Any]) -> None: ...
     def finished(self) -> Iterable[Outcome]: ...
 
 
@@ -69,6 +70,7 @@ class WorkerThreads:
         # Heap of (priority, submission number, tag, task).
         self._queue: list[tuple[int, int, Any, Callable[[], Any]]] = []
         self._outcomes: deque[Outcome] = deque()
+        self._deferred: deque[Outcome] = deque()
         self._submission_counter = count()
         self._condition = threading.Condition()
         self._closing = False
@@ -112,12 +114,19 @@ class WorkerThreads:
         self._outcomes.append(Outcome(tag, value, None))
         self._wakeup.set()
 
+    def defer(self, tag: Any) -> None:
+        """Report an empty outcome later. Each poll gets one, so that sockets are served in between."""
+        self._deferred.append(Outcome(tag, None, None))
+        self._wakeup.set()
+
     def finished(self) -> list[Outcome]:
         """Return up to ``MAX_OUTCOMES_PER_POLL`` new outcomes. ``fd`` stays readable if there are more."""
         if not self._wakeup.clear():
             return []
         done = self._outcomes
-        if len(done) > MAX_OUTCOMES_PER_POLL:
+        if self._deferred:
+            done.append(self._deferred.popleft())
+        if self._deferred or len(done) > MAX_OUTCOMES_PER_POLL:
             self._wakeup.set()
         return [done.popleft() for _ in range(min(len(done), MAX_OUTCOMES_PER_POLL))]
 

@@ -24,7 +24,7 @@ from frogzmq.memory.client import BYTE, Bytes
 from frogzmq.platform.shared_memory import available_memory
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.reduce.kernels import reduce_into, reduce_narrow, small_kernel
-from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
+from frogzmq.types import REDUCING, Digest, GroupId, OpKind, ReduceOp, Role, dtype_of
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import INLINE_BYTES, RESULT_EXTENTS
 
@@ -82,6 +82,8 @@ class OpBuffers:
       there, and the result is often stored there too (``LocalPlan.in_place``).
     * An op that only moves data within one machine (all_gather, gather, all_to_all) is *mapped*. It has no
       result buffer, and each rank reads directly from the other ranks' contributions.
+    * In a large all_gather between machines, ranks read the local contributions in the same way, and only
+      those of other machines are copied to the result buffer (``maps_inputs``).
     * A contribution chunk from another machine stays in its network buffer until the op is closed, if a third
       machine may request it. If the chunk appears unchanged in the result, such requests are answered from
       the result, and the network buffer is freed.
@@ -100,6 +102,8 @@ class OpBuffers:
         "local_parts",
         "mapped",
         "mapped_runs",
+        "maps_inputs",
+        "old_output",
         "pieces",
         "plan",
         "ready_chunks",
@@ -119,7 +123,9 @@ class OpBuffers:
         self.local_parts: dict[int, Bytes] = {}
         """Maps each of this machine's parts to the buffer that holds it, or in which it is being reduced."""
         self.result: Bytes | None = None
-        self.mapped = False
+        self.old_output: Bytes | None = None
+        """A copy of the tensor that receives a broadcast. It becomes the result if it precedes ``open``."""
+        self.mapped = self.maps_inputs = False
         self.mapped_runs: dict[int, tuple[tuple[int, int, int], ...]] = {}
         """For a mapped op, maps a rank to the (segment, offset, size) ranges that make up its result."""
         self.pieces: dict[int, Bytes] = {}
@@ -247,6 +253,8 @@ class OpBuffers:
             return None
         reduces = plan.descriptor.kind in REDUCING
         sources = local.first_piece_sources if plan.num_pieces == 1 else plan.sources(piece)
+        if self.maps_inputs and sources[0][0] in self.local_parts:
+            return None
         if (
             reduces
             and local.single_piece
@@ -358,6 +366,11 @@ class OpBuffers:
         return self.early_bytes + sum(received) + sum(p.nbytes for p in list(self.pieces.values()))
 
 
+def _can_map_inputs(plan: Plan) -> bool:
+    is_in_arena = min(plan.part_nbytes) > INLINE_BYTES
+    return plan.descriptor.kind == OpKind.ALL_GATHER and is_in_arena and len(plan.parts) <= RESULT_EXTENTS
+
+
 def reduce_sources(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
     """Reduce the sources of a piece in the given order, with Gloo's arithmetic if the plan requires it."""
     descriptor = plan.descriptor
@@ -407,8 +420,11 @@ class DataPlane:
         self._idle = threading.Condition(self._lock)
 
     # ------------------------------------------------------------- op lifecycle
-    def open(self, gid: GroupId, seq: int, local: LocalPlan) -> None:
-        """Allocate buffers for op ``seq`` and store its early chunks. Raises ``StoreFull`` if it cannot."""
+    def open(self, gid: GroupId, seq: int, local: LocalPlan, *, contiguous: bool = True) -> None:
+        """Allocate buffers for op ``seq`` and store its early chunks. Raises ``StoreFull`` if it cannot.
+
+        ``hash_result`` and ``result_bytes`` require ``contiguous``, unless the op is on one machine.
+        """
         op = self._get_or_create(gid, seq)
         plan = local.plan
         assert op.local is None, f"Operation {seq} was opened twice."
@@ -423,6 +439,8 @@ class DataPlane:
             op.result = EMPTY  # A placeholder until the op is reduced.
         elif self._arena is not None and op.can_map(local):
             op.mapped = True
+        elif op.old_output is not None and len(op.old_output) == plan.result_nbytes(local.my_host):
+            op.result = op.old_output
         elif plan.needs_result(local.my_host) and not local.in_place:
             size = plan.result_nbytes(local.my_host)
             # Small results are sent inline.
@@ -431,6 +449,7 @@ class DataPlane:
             else:
                 extent = self._extents[gid, seq] = self._arena.lease(OWNER, size)
                 op.result = self._arena.view(extent.seg, extent.off, size)
+                op.maps_inputs = not contiguous and _can_map_inputs(plan)
         op.local = local
         op.plan = plan
         self._reserved += local.retained_bytes
@@ -456,6 +475,11 @@ class DataPlane:
             op.in_arena.append(rank)
         if op.local is not None:
             op.assign_buffers(op.local)
+
+    def put_old_output(self, gid: GroupId, seq: int, rank: int, buf: Bytes) -> None:
+        """Register a writable copy of the tensor into which a local rank receives a broadcast."""
+        self.put_input(gid, seq, rank, buf)
+        self._ops[gid, seq].old_output = buf
 
     def put_chunk(self, gid: GroupId, seq: int, role: int, part: int, index: int, buf: Buffer) -> bool:
         """Store a verified chunk from another machine without copying it, before or after ``open``.
@@ -603,6 +627,11 @@ class DataPlane:
             )
         return data
 
+    def chunk(self, gid: GroupId, seq: int, role: int, part: int, index: int) -> Bytes | None:
+        """Return a view of a chunk, which is valid until ``close``, or None. Any thread may call this."""
+        op = self._ops.get((gid, seq))
+        return None if op is None else op.chunk(role, part, index)
+
     def has(self, gid: GroupId, seq: int, role: int, part: int, index: int) -> bool:
         """Return whether ``payload`` can return the chunk."""
         op = self._ops.get((gid, seq))
@@ -635,10 +664,23 @@ class DataPlane:
             return ResultLocation(inline, 0, 0, total)
         extent = self._extents.get((gid, seq))
         if extent is not None:
-            return ResultLocation(None, extent.seg, extent.off + start, total)
+            runs = self._gathered_runs(op, extent) if op.maps_inputs else ()
+            return ResultLocation(None, extent.seg, extent.off + start, total, runs)
         location = None if self._arena is None else self._arena.locate(self.result_bytes(gid, seq))
         seg, off = location or (-1, 0)
         return ResultLocation(None, seg, off + start, total)
+
+    def _gathered_runs(self, op: OpBuffers, result: Extent) -> tuple[tuple[int, int, int], ...]:
+        """Return the (segment, offset, size) of each part of an all_gather that maps its inputs."""
+        runs = []
+        offset = result.off
+        for part, size in zip(op.plan.parts, op.plan.part_nbytes, strict=True):
+            is_local = part.index in op.local_parts
+            runs.append(
+                self._locate(op, (part.ranks[0], 0, size)) if is_local else (result.seg, offset, size)
+            )
+            offset += size
+        return tuple(runs)
 
     def _locate(self, op: OpBuffers, run: tuple[int, int, int]) -> tuple[int, int, int]:
         """Convert (source rank, start, stop) within a contribution to (segment, offset, size)."""

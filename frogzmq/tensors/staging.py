@@ -142,11 +142,16 @@ class DeviceTransfer:
 class OutputStaging:
     """A contiguous host buffer (``staged``) that receives the result for a tensor that is not plain."""
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, *, keep_contents: bool = False) -> None:
         self._tensor = tensor
         # Kernels that the caller has already queued may still use the tensor's old contents.
         self._caller_event = mark_queued_work(tensor)
+        if keep_contents and not tensor.is_cpu:
+            self.staged = HostTransfer(tensor).wait()
+            return
         self.staged = _empty_on_host(tensor)
+        if keep_contents:
+            overwrite(self.staged, tensor)
 
     def write_back(self) -> None:
         """Copy the result to the tensor and wait, so that any stream may use it."""

@@ -22,6 +22,7 @@ from pydantic import BaseModel, ValidationError
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.types import DTYPES, Digest, GroupId, Role
 from frogzmq.wire import limits
+from frogzmq.wire.blocks import SPARSE_WIDTH, SparseChunk, decode_sparse
 from frogzmq.wire.floats import decompress_floats
 from frogzmq.wire.limits import HEAD_BYTES, MESSAGE_NUMBER
 from frogzmq.wire.messages import (  # noqa: F401  importing a module adds its messages to CONTROL
@@ -64,7 +65,7 @@ CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
 """Field names and ``struct`` codes of a chunk's first frame.
 
 ``width`` is 0 if the payload is uncompressed. Otherwise it is the element size in bytes that was passed to
-``compress_floats``.
+``compress_floats``, or ``SPARSE_WIDTH``.
 """
 _CHUNK = struct.Struct("<" + "".join(code for _, code in CHUNK_LAYOUT))
 CHUNK_HEADER_BYTES = _CHUNK.size
@@ -141,7 +142,7 @@ def encode_single_frame(header: ChunkHeader, payload: Buffer) -> bytes:
 
 
 def is_compressed(head: Buffer) -> bool:
-    """Whether a chunk's first frame marks the payload as compressed. Accepts arbitrary bytes."""
+    """Whether a chunk's first frame marks the payload as compressed or sparse. Accepts arbitrary bytes."""
     return bool(len(head) > _WIDTH_AT and head[_WIDTH_AT])
 
 
@@ -218,8 +219,11 @@ def decode_chunk_header(head: bytes) -> ChunkHeader:
     return _unpack_header(head)
 
 
-def decode_payload(head: bytes, payload: Buffer) -> memoryview:
+def decode_payload(head: bytes, payload: Buffer) -> memoryview | SparseChunk:
     """Return the uncompressed payload of the chunk with these frames. Raises ``WireError`` if invalid."""
+    header = decode_chunk_header(head)
+    if head[_WIDTH_AT] == SPARSE_WIDTH and header.role in (Role.PART, Role.RESULT):
+        return decode_sparse(memoryview(payload), header.size)
     return memoryview(_decode_chunk((head, payload)).payload)
 
 

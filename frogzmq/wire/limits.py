@@ -44,6 +44,7 @@ PATH_CHARS = 4096  #: Length of a file path.
 SEGMENTS = 1024  #: Shared-memory files (segments) in one arena.
 WANT_ITEMS = 256  #: Chunks requested in one ``Want``.
 LISTED_HASHES = 2048  #: Digests in one ``ContributionHash``, and hashes in one ``Have``.
+CHUNK_BLOCKS = 128  #: Blocks of one sparse chunk.
 MESSAGE_ITEMS = 256  #: Message numbers in one ``MessageAck`` or ``MessageAckRequest``.
 MESSAGE_WINDOW = 1 << 16
 """Point-to-point messages between two ranks that are announced but not yet received. Also the number of

@@ -42,7 +42,7 @@ from frogzmq.wire.messages import (
     stopping,
     store,
 )
-from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, Buffer, PackedField, RankJson
+from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, REUSE, Buffer, PackedField, RankJson
 from frogzmq.wire.messages.collectives import Post, Result
 from frogzmq.wire.messages.groups import LocalJoin
 from frogzmq.wire.messages.point_to_point import (
@@ -325,7 +325,7 @@ def _decode_post(datagram: Buffer) -> Post:
             raise _inline_error("Post", ready, nbytes, trailing_bytes)
         payload = memoryview(datagram)[end:]
         return _new(Post, (handle, seq, flags, seg, off, nbytes, ready, descriptor, payload))
-    if trailing_bytes or flags not in (0, NODATA):
+    if trailing_bytes or flags & ~REUSE not in (0, NODATA):
         raise WireError(
             f"Post is invalid: it has flags {flags} and {trailing_bytes} bytes after its descriptor."
         )

@@ -102,6 +102,7 @@ CONTROLS: tuple[base.Message, ...] = (
     groups.RankGone(gid=GID, rank=3, last_seq=-1, clean=False, reason="killed"),
     collectives.OpDescriptor(gid=GID, seq=7, rank=3, descriptor=DESCRIPTOR.decode()),
     collectives.ContributionHash(gid=GID, seq=7, part=1, hash=DIGEST, digests=[DIGEST, DIGEST], tag="ab" * 8),
+    collectives.WantBlocks(gid=GID, seq=7, chunk=(0, 1, 2), blocks=[0, 31], has_cache=True),
     collectives.Want(
         gid=GID, seq=7, items=[(0, 1, 2), (1, 0, 9)], digests=[(1, DIGEST)], hashes=[2], arrived=True
     ),

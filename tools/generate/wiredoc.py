@@ -21,7 +21,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from frogzmq.wire import frames, limits, local, messages
+from frogzmq.wire import blocks, frames, limits, local, messages
 from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.groups import GroupOptions, Loss, Member
@@ -111,6 +111,7 @@ bytes of descriptor. The `flags` field is a combination of these bits:
 | `NODATA` | 2 | `Post`, `Result` | The rank contributes or receives no data. |
 | `FINAL` | 4 | `Result`, `MessageArrived` | The data is complete. Always set with `INLINE` or `NODATA`. |
 | `MAPPED` | 8 | `Result` | The data is in several extents of the arena. |
+| `REUSE` | 16 | `Post` | A broadcast may use sparse chunks. A receiver's data is then its old output. |
 
 With `MAPPED`, the extents follow the struct in order, each as a segment (u16), an offset (u64) and a size
 (u64).
@@ -252,7 +253,8 @@ def peer_part() -> Iterator[str]:
     yield (
         f"Frame 1 is the {frames.CHUNK_HEADER_BYTES}-byte header below, and frame 2 is the payload.\n"
         f"A payload of up to {limits.SINGLE_FRAME_BYTES} bytes may instead follow the header in frame 1.\n\n"
-        "If `width` is 0, the payload is `size` uncompressed bytes. Otherwise it consists of\n"
+        "If `width` is 0, the payload is `size` uncompressed bytes. If it is 255, the chunk is\n"
+        "[sparse](#sparse-chunk). Otherwise the payload consists of\n"
         "little-endian elements of `width` bytes and is compressed. Each element is split into byte\n"
         "planes, least significant first: 1 + 1 bytes for width 2, 2 + 1 + 1 for width 4, and\n"
         "4 + 2 + 1 + 1 for width 8. The payload holds the stored length of each plane (u32), followed by\n"
@@ -260,6 +262,7 @@ def peer_part() -> Iterator[str]:
         "Zstandard frame (RFC 8878) that includes its content size.\n"
     )
     yield from struct_rows(list(frames.CHUNK_LAYOUT), "ChunkHeader")
+    yield from section("Sparse chunk", blocks.SparseChunk)
     yield from section(f"{frames.RELAY_KIND} Relayed data", frames.RelayHeader)
     yield from struct_rows(list(frames.RELAY_LAYOUT), frames.RelayHeader.__name__)
     yield from section(f"{frames.ANNOUNCE_KIND} Plaintext chunk announcement", frames.announce)

@@ -335,6 +335,10 @@ def _arena(snapshot: Row) -> Text:
         line.append(f" in {directories}")
     if arena["fallback"]:
         line.append(" (using a file, because shared memory was too small)", "yellow")
+    cache = snapshot.get("gather_cache")
+    if cache and cache["used_bytes"]:
+        size, limit = format_bytes(cache["used_bytes"]), format_bytes(cache["max_bytes"])
+        line.append(f"\nGather cache: {size} of at most {limit}")
     return line
 
 

@@ -19,7 +19,7 @@ from frogzmq.cli.formatting import Columns, Row, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.relevance import shown_metrics, shown_waits
-from frogzmq.text import format_duration, inflect, plural
+from frogzmq.text import format_bytes, format_duration, inflect, plural
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6
@@ -219,6 +219,8 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
     sites = machines_by_site(machines)
     if len(sites) > 1:
         yield Text(f"Sites: {describe_sites(sites)}")
+    if reused_bytes := sum(row.get("counters", {}).get("bytes_reused", 0) for row in machines):
+        yield Text(f"Saved: {format_bytes(reused_bytes)} did not travel, because the receivers had it.")
     for row in machines:
         name, reason = row["name"], row["reason"]
         if reason:

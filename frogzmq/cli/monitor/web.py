@@ -229,6 +229,7 @@ MACHINE_METRICS: MetricTable = {
     "machine_uplink_bytes_per_second": ("uplink_bytes", "Measured or configured upload bandwidth, if known."),
     "sent_bytes_total": ("sent_bytes", "Bytes sent by the peer, including headers."),
     "received_bytes_total": ("received_bytes", "Bytes received by the peer, including headers."),
+    "reused_bytes_total": ("bytes_reused", "Bytes that did not travel, because this machine had them."),
     "operations_total": ("ops_done", "Completed collective operations."),
     "operations_failed_total": ("ops_failed", "Process group failures reported to local ranks."),
     "repairs_total": ("repairs_asked", "Requests to resend missing chunks."),

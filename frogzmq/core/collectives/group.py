@@ -25,6 +25,7 @@ from frogzmq.core.events import (
     RankPosted,
     RankReady,
     RankResultHashed,
+    ReferencesReceived,
     ResultHashed,
 )
 from frogzmq.core.group_state import FINAL_WATERMARK, Failure, GroupState, machine_text
@@ -294,14 +295,15 @@ class Group(GroupState):
             and any(self.local_ranks.values())
         )
 
-    def on_chunk(self, event: ChunkReceived, now: float, out: list[Effect]) -> None:
-        """Handle a verified chunk, or the header of a chunk that `accepts` declined."""
+    def on_chunk(self, event: ChunkReceived | ReferencesReceived, now: float, out: list[Effect]) -> None:
+        """Handle a verified chunk, or the header of a sparse chunk or of one that `accepts` declined."""
         peer = event.peer
         header = event.header
         host = self.host_of.get(peer)
         if host is None:
             return
-        if not event.accepted and not self.accepts(peer, header):
+        is_accepted = isinstance(event, ChunkReceived) and event.accepted
+        if not is_accepted and not self.accepts(peer, header):
             self._check_tag(header.seq, header.descriptor, host, out)
             self.update_host_watermark(host, header.done, out)
             return
@@ -326,6 +328,9 @@ class Group(GroupState):
             return  # The piggybacked watermark has just closed the operation.
         if op.plan is None:
             op.early_tags[host] = header.descriptor
+        if isinstance(event, ReferencesReceived):
+            op.sparse_chunks.add(header[2:5])
+            return
         op.on_chunk(header, now, out)
         self.update_op(op, now, out)
 

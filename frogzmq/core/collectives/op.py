@@ -12,7 +12,7 @@ from frogzmq.digests import NO_DIGEST, root_of
 from frogzmq.types import Descriptor, Digest, GroupId, PeerId, Role
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.limits import INLINE_BYTES, LISTED_HASHES
-from frogzmq.wire.messages.collectives import ContributionHash
+from frogzmq.wire.messages.collectives import ContributionHash, WantBlocks
 
 DELIVERY_STEP_BYTES = 4 << 20
 """Ranks are notified of result progress in steps of this size, so they can start copying the result early."""
@@ -88,6 +88,7 @@ class Op:
         "repair_delay_s",
         "seq",
         "sources_left",
+        "sparse_chunks",
         "tag",
         "throttle",
         "throttled_ranks",
@@ -143,6 +144,11 @@ class Op:
         ahead."""
         self.throttled_ranks: list[int] = []
         """Ranks whose completion was just delayed. The group moves them to its own queue."""
+        self._init_repair(now, repair_after_s)
+
+    def _init_repair(self, now: float, repair_after_s: float) -> None:
+        self.sparse_chunks: set[ChunkKey] = set()
+        """Chunks that have arrived as references, unless their blocks have since been requested."""
         self.repair_delay_s = repair_after_s
         self.repair_at = now + repair_after_s
         self.corrupt_senders: dict[ChunkKey, list[int]] = {}
@@ -505,7 +511,9 @@ class Op:
         done = self.plan is not None and index < self.plan.num_pieces and bool(self.piece_done[index])
         return done or (-1, index) in self.chunk_digests
 
-    def resend(self, key: ChunkKey, peer: PeerId, out: list[Effect]) -> bool:
+    def resend(
+        self, key: ChunkKey, peer: PeerId, out: list[Effect], request: WantBlocks | None = None
+    ) -> bool:
         """Retransmit a chunk that this machine has sent or received. Returns whether it was sent."""
         role, part, index = key
         plan = self.plan
@@ -517,7 +525,7 @@ class Op:
             # A piece with a single source has the same bytes, and so the same digest, as that source.
             digest = self.chunk_digests.get(sources[0]) if len(sources) == 1 else None
         if digest is not None:
-            out.append(SendChunk(peer, self._header(key, digest)))
+            out.append(SendChunk(peer, self._header(key, digest), request))
         return digest is not None
 
     # --------------------------------------------------------------------- ranks

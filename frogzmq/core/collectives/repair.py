@@ -10,6 +10,7 @@ from frogzmq.core.collectives.op import HASH_ROLE, ChunkKey, Op
 from frogzmq.core.collectives.receipts import ReceiptLog
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect, Publish, Send
+from frogzmq.core.events import BlocksMissing
 from frogzmq.core.group_state import FINAL_WATERMARK, GroupState
 from frogzmq.core.plan import Plan
 from frogzmq.core.settings import Counters
@@ -23,6 +24,7 @@ from frogzmq.wire.messages.collectives import (
     OpDone,
     RanksLate,
     Want,
+    WantBlocks,
 )
 from frogzmq.wire.messages.groups import Loss
 
@@ -34,6 +36,11 @@ IN_FLIGHT_DELAY_FACTOR = 2
 """Caps the repair delay, as a multiple of `repair_after_s`, after a machine reports chunks in flight."""
 MAX_REPAIR_CHUNKS = 64
 """The maximum number of chunks that one repair attempt requests for each machine that owes chunks."""
+REBUILD_TIMEOUT_S = 3.0
+"""Until this long after an operation's first local call, chunks that arrived as references are not requested.
+
+The rank whose tensor they are compared with may call the operation later than another local rank.
+"""
 ORPHAN_TIMEOUT_S = 3.0
 """An operation fails if other holders supply none of a failed machine's chunks for this long."""
 BLACK_HOLE_GRACE_S = 12.0
@@ -52,7 +59,7 @@ MTU_ADVICE = (
     "the peer configuration of both machines, or lower the MTU of the network interface between them."
 )
 
-RepairMessage: TypeAlias = Want | Have | ChunksInFlight | RanksLate
+RepairMessage: TypeAlias = Want | WantBlocks | Have | ChunksInFlight | RanksLate
 
 
 class Orphan(NamedTuple):
@@ -122,6 +129,8 @@ class Repairs:
         match message:
             case Want():
                 self._on_want(host, message, now, out)
+            case WantBlocks():
+                self._on_want_blocks(host, message, out)
             case Have():
                 self._on_have(host, message, now, out)
             case ChunksInFlight():
@@ -214,6 +223,24 @@ class Repairs:
         # This must come last, because `ChunksInFlight` clears the receiver's list of late ranks.
         if late_ranks or not (message.items or message.digests):
             out.append(Send(peer, RanksLate(gid=group.gid_hex, seq=message.seq, ranks=late_ranks)))
+
+    def request_blocks(self, event: BlocksMissing, now: float, out: list[Effect]) -> None:
+        """Immediately request the omitted blocks of a chunk from its sender."""
+        header = event.header
+        op = self.group.ops.get(header.seq)
+        if op is not None:
+            key = (int(header.role), header.part, header.index)
+            op.sparse_chunks.discard(key)
+            self.last_chunk_at[event.peer] = now
+            want = WantBlocks(
+                gid=self.group.gid_hex, seq=op.seq, chunk=key, blocks=event.blocks, has_cache=event.has_cache
+            )
+            out.append(Send(event.peer, want))
+
+    def _on_want_blocks(self, host: int, message: WantBlocks, out: list[Effect]) -> None:
+        op = self.group.ops.get(message.seq)
+        if op is not None and message.chunk[0] in (Role.PART, Role.RESULT):
+            op.resend(message.chunk, self.group.hosts[host].peer, out, message)
 
     def late_ranks(self, seq: int) -> list[int]:
         """Return the live local ranks that have not finished contributing to an operation."""
@@ -319,6 +346,7 @@ class Repairs:
         group = self.group
         missing = op.missing_chunks()
         is_stalled = bool(missing)
+        is_rebuilding = now < op.opened_at + min(op.posted.values(), default=0.0) + REBUILD_TIMEOUT_S
         for origin, keys in sorted(missing.items()):
             alive = group.host_watermarks[origin] < FINAL_WATERMARK
             last_chunk_at = self.last_chunk_at.get(group.hosts[origin].peer)
@@ -328,6 +356,8 @@ class Repairs:
             attempt = op.repair_attempts[origin] = op.repair_attempts.get(origin, -1) + 1
             keys_by_host: dict[int, list[ChunkKey]] = {}
             for key in keys[:MAX_REPAIR_CHUNKS]:
+                if is_rebuilding and alive and key in op.sparse_chunks:
+                    continue
                 candidates = self._other_holders(op, key)
                 if alive:
                     candidates = [origin, *candidates]

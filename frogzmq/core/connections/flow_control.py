@@ -28,6 +28,7 @@ from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages.connections import Credit
 
 MIN_COST = 4096  # minimum cost of a chunk, so that the window limits messages as well as bytes
+REQUEST_HEAD_START = 1 << 62
 STALL_TIMEOUT_S = 3.0  # chunks in flight count as lost after this long without progress
 
 
@@ -50,10 +51,11 @@ class _Flow:
     queue: list[tuple[int, int, SendChunk]] = field(default_factory=list)
     """Heap of ``(operation number, insertion order, effect)`` for the chunks that wait for credit."""
     in_flight_chunks: dict[ChunkId, int] = field(default_factory=dict)
-    """Chunks that may be in flight, in send order, each with the value of ``sent`` just after it was sent."""
+    """Chunks that may be in flight, in send order, each with ``sent - omitted`` just after it was sent."""
     instance: str = ""  # the instance of the peer that the counters refer to
     sent: int = 0
     written_off: int = 0  # no longer counted as in flight, although it was not acknowledged
+    omitted: int = 0  # counted in ``sent``, but replaced with references
     acked: int = 0  # the peer's cumulative credit
     acked_at_progress: int = -1  # ``acked`` at the last progress; -1 if stall detection is not running
     progress_at: float = 0.0  # time of the last progress
@@ -70,7 +72,7 @@ class _Flow:
         self.sent += cost_of(header)
         chunk_id = header[:5]
         self.in_flight_chunks.pop(chunk_id, None)  # move a retransmitted chunk to the end of the order
-        self.in_flight_chunks[chunk_id] = self.sent
+        self.in_flight_chunks[chunk_id] = self.sent - self.omitted
 
     def write_off(self) -> None:
         """Stop counting the unacknowledged chunks as in flight. They have either arrived or been lost."""
@@ -108,7 +110,11 @@ class FlowControl:
             out.append(self._finalize(effect))
             return
         self._insertion_count += 1
-        heappush(flow.queue, (effect.header.seq, self._insertion_count, effect))
+        # Requested blocks go first, or the link would be idle until all references have been sent.
+        order = (
+            self._insertion_count if effect.request is None else self._insertion_count - REQUEST_HEAD_START
+        )
+        heappush(flow.queue, (effect.header.seq, order, effect))
         self._drain(flow, out)  # a write-off may have opened the window since the last drain
 
     def _drain(self, flow: _Flow, out: list[Effect]) -> None:
@@ -127,8 +133,9 @@ class FlowControl:
             flow.in_flight_chunks.clear()
         else:
             # A link has several parallel connections, so chunks may arrive out of order. A chunk counts as
-            # delivered only once the credit is a quarter of the window past it.
-            delivered = flow.written_off + flow.acked - self.window // 4
+            # delivered only once the credit is a quarter of the window past it. Credit for omitted blocks
+            # proves nothing, because references overtake data.
+            delivered = flow.written_off + flow.acked - flow.omitted - self.window // 4
             while flow.in_flight_chunks and next(iter(flow.in_flight_chunks.values())) <= delivered:
                 del flow.in_flight_chunks[next(iter(flow.in_flight_chunks))]
         self._drain(flow, out)
@@ -161,6 +168,10 @@ class FlowControl:
         flow = self._flows[peer]
         flow.written_off += min(cost, max(flow.in_flight, 0))
         self._drain(flow, out)
+
+    def on_omitted(self, peer: PeerId, nbytes: int) -> None:
+        """Record that the driver has left ``nbytes`` out of a chunk for ``peer``."""
+        self._flows[peer].omitted += nbytes
 
     def on_peer_down(self, peer: PeerId) -> None:
         """Drop the chunks for a failed peer.

@@ -26,6 +26,7 @@ from frogzmq.core.plan.spans import (
 )
 from frogzmq.errors import Mismatch
 from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order
+from frogzmq.wire.blocks import BLOCK_BYTES
 from frogzmq.wire.limits import CHUNK_BYTES
 
 # All machines must make identical plans, so increment this whenever the planning rules change.
@@ -124,6 +125,8 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
         owners, weights = _owners(descriptor, hosts, resolved_mode, shares)
     else:
         chunk_bytes = min(chunk_bytes, sites.span_bytes(largest))
+        if descriptor.kind == OpKind.ALL_GATHER and chunk_bytes > BLOCK_BYTES:
+            chunk_bytes -= chunk_bytes % BLOCK_BYTES  # New bandwidths must not move the cached blocks.
         owners, weights = [0], [1.0]  # The routes name the owners.
     max_span_bytes = max(ALIGN, chunk_bytes // ALIGN * ALIGN)
     ranges = ring_ranges(descriptor, len(ranks)) if order == Order.GLOO else ()

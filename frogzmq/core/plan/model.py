@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, Role, dtype_of
+from frogzmq.wire.blocks import SMALL_BROADCAST_BYTES, SMALL_GATHER_BYTES
 
 GATHER_KINDS = (OpKind.ALL_GATHER, OpKind.GATHER)
 SCATTER_KINDS = (OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
@@ -195,6 +196,13 @@ class Plan:
         """Whether every machine needs every part chunk."""
         kinds = (OpKind.ALL_REDUCE, OpKind.ALL_GATHER, OpKind.BROADCAST)
         return self.verifies_hashes and self.descriptor.kind in kinds
+
+    @cached_property
+    def allows_references(self) -> bool:
+        """Whether chunks may omit blocks that their receivers have. See `wire.blocks`."""
+        small_bytes = {OpKind.ALL_GATHER: SMALL_GATHER_BYTES, OpKind.BROADCAST: SMALL_BROADCAST_BYTES}
+        kind = self.descriptor.kind
+        return len(self.hosts) > 1 and kind in small_bytes and max(self.part_nbytes) > small_bytes[kind]
 
     def spans_for(self, part: int, host: int) -> list[int]:
         """Return the spans of a part that a machine computes with."""

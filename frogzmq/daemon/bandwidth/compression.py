@@ -113,7 +113,7 @@ class Compression:
 
     def __init__(self, width: int, size: int, on_incompressible: Callable[[], None]) -> None:
         self.size = size  # of the uncompressed chunk
-        self._width = width
+        self.width = width
         self._on_incompressible = on_incompressible
         self._lock = threading.Lock()
         self._is_done = False
@@ -123,11 +123,11 @@ class Compression:
         """Return (data to send, element width in bytes). The width is 0 if the data did not shrink."""
         with self._lock:
             if not self._is_done:
-                self._compressed = compress_floats(memoryview(payload), self._width)
+                self._compressed = compress_floats(memoryview(payload), self.width)
                 self._is_done = True
                 if self._compressed is None:
                     self._on_incompressible()
-        return (payload, 0) if self._compressed is None else (self._compressed, self._width)
+        return (payload, 0) if self._compressed is None else (self._compressed, self.width)
 
 
 class Compressor:

@@ -18,12 +18,14 @@ from typing import Any
 from frogzmq.core.collectives.status import receipts_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import Counters
+from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.monitoring.subscriber import describe_stream
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.network import PeerNetwork
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.platform import processes, tcp
 from frogzmq.platform.gpus import GpuReader
+from frogzmq.wire.blocks import BLOCK_BYTES
 from frogzmq.wire.messages import PROTOCOL
 
 
@@ -96,6 +98,13 @@ def receipts_snapshot(core: PeerCore, gid: str) -> dict[str, Any]:
     return {"me": core.me.model_dump(), "receipts": receipts[::-1], "left_off": num_omitted}
 
 
+def _gather_cache(driver: Driver) -> dict[str, int]:
+    if "reference_receiver" not in vars(driver):
+        return {"used_bytes": 0, "max_bytes": driver.gather_cache_bytes or 0}
+    cache = driver.reference_receiver.cache
+    return {"used_bytes": cache.used_bytes, "max_bytes": cache.max_slots * BLOCK_BYTES}
+
+
 def snapshot(
     network: PeerNetwork, ranks: RankServer, traffic: UplinkTraffic, started_at: float
 ) -> dict[str, Any]:
@@ -129,6 +138,7 @@ def snapshot(
         "processes": ranks.snapshot(),
         "workers": {"threads": workers.size, "waiting": workers.num_queued, "tasks": workers.submitted},
         "plane": driver.plane.usage() if "plane" in vars(driver) else dict.fromkeys(PLANE_USAGE_KEYS, 0),
+        "gather_cache": _gather_cache(driver),
         "open_ops": len(driver.ops),
     }
 

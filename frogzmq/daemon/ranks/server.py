@@ -42,7 +42,7 @@ from frogzmq.wire import limits, local
 from frogzmq.wire.descriptors import decode_descriptor
 from frogzmq.wire.local import Assembler, Json
 from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA
+from frogzmq.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, REUSE
 from frogzmq.wire.messages.calls import CallResult
 from frogzmq.wire.messages.collectives import (
     Consumed,
@@ -711,13 +711,18 @@ class RankServer:
         self._check_post(member, post, descriptor)
         member.last_seq = seq
         member.in_flight += 1
+        if post.flags & REUSE:
+            self.driver.allow_reuse(gid, seq, descriptor)
         if not post.flags & (NODATA | INLINE):
             buf = self.arena.view(post.seg, post.off, post.nbytes, member.conn.owner)
             # Pin the contribution, so that it stays valid even if its rank dies.
             self._pinned[gid, seq, rank] = (member, self.arena.pin(post.seg, post.off))
             if post.ready < post.nbytes:
                 member.partial_inputs[seq] = post.nbytes
-            self.driver.plane.put_input(gid, seq, rank, buf)
+            if post.flags & REUSE and rank != descriptor.root:
+                self.driver.put_old_output(gid, seq, rank, buf)
+            else:
+                self.driver.plane.put_input(gid, seq, rank, buf)
             self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, post.ready))
             return
         if post.flags & INLINE:
@@ -753,6 +758,10 @@ class RankServer:
             # If the group cannot run this op, accept any size. The core then fails the op on all ranks.
             misfit_reason = descriptor.group_mismatch(range(member.size))
             expected_size = size if misfit_reason else descriptor.input_bytes(member.rank, member.size)
+        if post.flags & REUSE and descriptor.kind != OpKind.BROADCAST:
+            raise WireError(f"Rank {member.rank} asked to reuse the output of {descriptor.describe()}.")
+        if post.flags == REUSE and post.ready == size:
+            expected_size = descriptor.nbytes  # A receiver may pass its old output.
         if post.flags & NODATA:
             if expected_size > 0:
                 raise WireError(f"Rank {member.rank} posted {descriptor.describe()} without its input.")

@@ -34,6 +34,7 @@ from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
+from frogzmq.wire.blocks import SparseChunk
 from frogzmq.wire.frames import CHUNK_KIND, NAME_BYTES, ChunkAnnouncement, ChunkHeader
 
 log = logging.getLogger("frogzmq.fabric")
@@ -223,7 +224,7 @@ class AesPort:
         }
 
 
-def _decode(announcement: ChunkAnnouncement, payload: memoryview) -> memoryview:
+def _decode(announcement: ChunkAnnouncement, payload: memoryview) -> memoryview | SparseChunk:
     head, key = announcement.head, announcement.key
     return codec.decode_payload(head, decrypt_chunk(payload, key, head) if key else payload)
 

@@ -1,7 +1,7 @@
 """Takes an outgoing chunk from its buffer to the transport.
 
-Compressing a chunk, and then encrypting it or computing a missing digest, are one task. Only the event loop
-uses sockets.
+Omitting blocks of a chunk, compressing it, and then encrypting it or computing a missing digest, are one
+task. Only the event loop uses sockets.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from frogzmq.core.connections.flow_control import cost_of
 from frogzmq.daemon.bandwidth.compression import Compression, Compressor
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.aes_chunks import AesChunk
-from frogzmq.daemon.transport.transport import Transport
+from frogzmq.daemon.transport.transport import SMALL_CHUNK_BYTES, Transport
 from frogzmq.daemon.workers import ChunkTasks
 from frogzmq.digests import NO_DIGEST, digest_chunk
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
+from frogzmq.wire.blocks import SPARSE_WIDTH, Sparsifier, encode_sparse
 from frogzmq.wire.frames import ChunkHeader
 
 
@@ -34,19 +35,35 @@ class _Departure:
     compresses: bool  # whether the link was slow enough for compression
     compression: Compression | None
     encrypts: bool  # whether it is meant for the AES port
+    sparsify: Sparsifier | None = None
+    included_bytes: int = 0  # the size of the payload without the omitted blocks
     data: Any = None  # the payload after compression
-    width: int = 0  # the element size if ``data`` is compressed
+    width: int = 0  # the element size if ``data`` is compressed, or ``SPARSE_WIDTH``
     encrypted: AesChunk | None = None
 
     def encode(self) -> _Departure:
-        """Fill in the last three fields, and the header's digest if it is needed. May run in any thread."""
+        """Fill in the last four fields, and the header's digest if it is needed. May run in any thread."""
         compression = self.compression
-        self.data, self.width = (self.payload, 0) if compression is None else compression.run(self.payload)
+        sparse = None if self.sparsify is None else self.sparsify(memoryview(self.payload))
+        self.included_bytes = self.header.size if sparse is None else sparse.included_bytes
+        if sparse is not None:
+            self.data = encode_sparse(sparse, 0 if compression is None else compression.width)
+            self.width = SPARSE_WIDTH
+            self.encrypts = self.encrypts and len(self.data) > SMALL_CHUNK_BYTES
+        elif compression is not None:
+            self.data, self.width = compression.run(self.payload)
+        else:
+            self.data, self.width = self.payload, 0
         if self.encrypts:
             self.encrypted = AesChunk.encrypted(codec.encode_chunk(self.header, self.width), self.data)
         elif self.header.digest == NO_DIGEST:
             self.header = self.header._replace(digest=digest_chunk(self.payload))
         return self
+
+    @property
+    def saved_bytes(self) -> int:
+        """What compression has saved."""
+        return max(self.included_bytes - len(self.data), 0)
 
 
 class ChunkSender:
@@ -65,12 +82,19 @@ class ChunkSender:
         self.compressor = Compressor()
         self.tasks = ChunkTasks(driver.workers)
 
-    def send(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """See ``DriverNetwork.send_chunk``."""
+    def send(
+        self,
+        peer: PeerId,
+        header: ChunkHeader,
+        payload: Any,
+        dtype: str | None,
+        sparsify: Sparsifier | None = None,
+    ) -> None:
+        """See ``DriverNetwork.send_chunk`` and ``send_sparse_chunk``."""
         compresses = self._should_compress(peer, header)
         compression = self._prepare_compression(header, dtype) if compresses else None
         encrypts = self._transport.admit_encrypted(peer, header)
-        self._start(_Departure(peer, header, payload, dtype, compresses, compression, encrypts))
+        self._start(_Departure(peer, header, payload, dtype, compresses, compression, encrypts, sparsify))
 
     def _prepare_compression(self, header: ChunkHeader, dtype: str | None) -> Compression | None:
         op = self._driver.ops.get((header.gid, header.seq))
@@ -78,7 +102,7 @@ class ChunkSender:
         return self.compressor.prepare(header, dtype, cache=may_fan_out)
 
     def _start(self, chunk: _Departure) -> None:
-        if chunk.encrypts or chunk.compression is not None or chunk.header.digest == NO_DIGEST:
+        if chunk.encrypts or chunk.compression or chunk.sparsify or chunk.header.digest == NO_DIGEST:
             self.tasks.run(chunk.header, chunk.encode, self._finish)
         else:
             self._finish(chunk.encode())
@@ -88,6 +112,7 @@ class ChunkSender:
         if not driver.has_open_buffer(chunk.header):
             driver.execute(driver.core.refund_credit(chunk.peer, cost_of(chunk.header)))
             return
+        saved_bytes = chunk.saved_bytes
         if chunk.encrypted is None:
             # The uplink may turn out to be slow while the chunk is queued, so decide again when it is sent.
             build_frames = None if chunk.compresses else partial(self._encode_queued, chunk)
@@ -96,11 +121,13 @@ class ChunkSender:
             chunk.encrypts, chunk.encrypted = False, None
             self._start(chunk)
             return
-        driver.core.stats.bytes_saved += chunk.header.size - len(chunk.data)
+        driver.core.stats.bytes_saved += saved_bytes
+        if chunk.sparsify is not None:
+            driver.core.count_sent_bytes(chunk.peer, chunk.header, chunk.included_bytes)
 
     def _encode_queued(self, chunk: _Departure) -> tuple[bytes, Any]:
         """Encode a queued chunk as (header frame, payload), compressed if the link has proved slow."""
         if self._should_compress(chunk.peer, chunk.header):
             chunk.compression = self._prepare_compression(chunk.header, chunk.dtype)
-            self._driver.core.stats.bytes_saved += chunk.header.size - len(chunk.encode().data)
+            self._driver.core.stats.bytes_saved += chunk.encode().saved_bytes
         return codec.encode_chunk(chunk.header, chunk.width), chunk.data

@@ -26,12 +26,16 @@ from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.platform.processes import idle_cpu_s
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import limits
+from frogzmq.wire.blocks import Sparsifier
 from frogzmq.wire.frames import ChunkHeader
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.connections import Pong
 
 log = logging.getLogger("frogzmq.peer")
+
+HASHING_BPS = 3e9  # On a faster link, hashing and copying a block at both ends takes longer than sending it.
+FAST_LINK_TTL_S = 600.0  # A link counts as that fast for this long after it has carried that rate.
 
 
 def _read_cpu_clocks() -> CpuClocks:
@@ -60,6 +64,7 @@ class PeerNetwork:
         self._reported_acked_bytes: dict[str, int] = {}
         # Peer -> (its link, bytes sent on that link that have been reported to the core).
         self._reported_sent_bytes: dict[str, tuple[object, int]] = {}
+        self._fast_until: dict[str, float] = {}  # by address
         driver.effects |= {
             effects.Send: lambda effect: transport.send(effect.peer, effect.message),
             effects.SendOnLink: lambda effect: transport.send_link(effect.endpoint, effect.message),
@@ -137,11 +142,24 @@ class PeerNetwork:
         if header.size <= limits.SINGLE_FRAME_BYTES:  # too small to be useful for measuring the uplink
             self.transport.send_chunk(peer, header, payload)
             return
+        self._start_sampling()
+        self.sender.send(peer, header, payload, dtype)
+
+    def send_sparse_chunk(
+        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str, sparsify: Sparsifier
+    ) -> None:
+        self._start_sampling()
+        self.sender.send(peer, header, payload, dtype, sparsify)
+
+    def _start_sampling(self) -> None:
         if self.uplink.deadline == math.inf:
             self.uplink.start_sampling(self.driver.clock())
             self._update_site_hosts()
             self.fast_link.start(_read_cpu_clocks())
-        self.sender.send(peer, header, payload, dtype)
+
+    def is_faster_than_hashing(self, peer: PeerId) -> bool:
+        link = self.transport.attached.get(peer)
+        return link is not None and self.driver.clock() < self._fast_until.get(link.lane_set.host, 0.0)
 
     def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
         return self.transport.authenticates_chunks(peer, size)
@@ -184,6 +202,9 @@ class PeerNetwork:
         previous_sample_at = uplink.sampled_at
         rate = uplink.sample(now)
         self._sample_fast_link()
+        for host, nbytes in uplink.acked_bytes.items():
+            if 8 * nbytes > HASHING_BPS * (now - previous_sample_at):
+                self._fast_until[host] = now + FAST_LINK_TTL_S
         transport.scheduler.update_rate(now)
         transport.add_lanes(uplink.lossy_hosts)
         for peer in transport.peers_at(uplink.progressing_hosts | transport.scheduler.backlogged_hosts()):

@@ -380,8 +380,8 @@ class Transport:
         """Send a chunk to an attached peer. Return False if it was dropped.
 
         Large payloads are not copied, so they must not change until they have been sent. ``width`` is the
-        element size in bytes if the payload is compressed, and 0 otherwise. If the chunk is queued,
-        ``build_frames`` is called to encode it when it is finally sent.
+        element size in bytes if the payload is compressed, ``SPARSE_WIDTH`` if it is sparse, and 0 otherwise.
+        If the chunk is queued, ``build_frames`` is called to encode it when it is finally sent.
 
         This method uses the AES port only for plaintext. See ``admit_encrypted`` for encrypted chunks.
         """
@@ -407,7 +407,7 @@ class Transport:
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True
-        is_admitted = self.aes_sender.admit(link.endpoint, head, plaintext=True)
+        is_admitted = not width and self.aes_sender.admit(link.endpoint, head, plaintext=True)
         if is_admitted and self._send_to_aes_port(link, AesChunk.plaintext(head, payload)):
             return True
         return self._send(link, head, payload, bulk=True)

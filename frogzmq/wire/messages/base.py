@@ -101,6 +101,10 @@ MAPPED = 8
 """Flag of ``Result``: the data is in several extents (byte ranges of the arena), which the payload lists (see
 ``encode_extents``).
 """
+REUSE = 16
+"""Flag of ``Post``: the receivers of this broadcast may already hold its data. A receiver that passes data
+with this flag passes the old contents of its output, all of which must be ready.
+"""
 
 
 class PackedField(NamedTuple):

@@ -75,6 +75,16 @@ class Want(OpControl, kind=12):
     tag: MaybeTag = ""  #: The tag that the sender expects the chunks to have.
 
 
+class WantBlocks(OpControl, kind=100):
+    """Reply to a sparse chunk that the sender of this message could not rebuild. The chunk is sent again."""
+
+    chunk: tuple[RoleNumber, Rank, U32]  #: Its role, part and index.
+    blocks: Annotated[
+        list[U32], Field(max_length=limits.CHUNK_BLOCKS)
+    ]  #: The indices of the blocks to include.
+    has_cache: bool  #: If false, the group's later all-gathers are sent to this machine whole.
+
+
 class ChunksInFlight(OpControl, kind=25):
     """Reply to ``Want`` if nothing was retransmitted because some of the chunks are still in flight."""
 

@@ -25,13 +25,14 @@ from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.chunk_receiver import ChunkReceiver
+from frogzmq.daemon.chunk_receiver import ChunkReceiver, EncodedChunk
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.workers import Outcome
 from frogzmq.digests import tensor_root
 from frogzmq.errors import FrogError, from_code
 from frogzmq.memory.op_buffers import DataPlane
 from frogzmq.types import ConnId, Descriptor, GroupId, Mode, Order, PeerId
+from frogzmq.wire.blocks import Sparsifier, decode_sparse, encode_sparse
 from frogzmq.wire.frames import ChunkHeader, encode
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages.base import Identity, Message
@@ -42,6 +43,7 @@ from frogzmq.workbench.simulator.world import World
 CHUNK_HEADER_BYTES = 128
 WORK_DURATION_S = 2e-5  # The average virtual time needed to reduce or hash one chunk.
 RECONNECT_INTERVAL_S = 0.2  # The delay before a failed connection is dialed again.
+GATHER_CACHE_BYTES = 1 << 30  # The default would depend on the machine that runs the simulation.
 EPOCH_S = 1_700_000_000  # The Unix time at which every simulation starts.
 
 RankNotification = (
@@ -94,6 +96,7 @@ class SimPeer:
         self.core = PeerCore(self.me, self.settings, rng)
         self.driver = Driver(self.core, self, lambda: self.now, None)
         self.driver.network = self.driver.ranks = self
+        self.driver.gather_cache_bytes = GATHER_CACHE_BYTES
         self.receiver = ChunkReceiver(self.driver)
         cluster = self.cluster
         messages = self.cluster.messages
@@ -284,10 +287,29 @@ class SimPeer:
     # --------------------------------------------------------- the driver's network interface
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
         """Send a chunk, which may be lost, duplicated or corrupted. See ``DriverNetwork``."""
+        self._transmit(peer, bytes(payload), lambda receiver, data: receiver.on_chunk(self.id, header, data))
+
+    def send_sparse_chunk(
+        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str, sparsify: Sparsifier
+    ) -> None:
+        sparse = sparsify(memoryview(payload))
+        self.core.count_sent_bytes(peer, header, header.size if sparse is None else sparse.included_bytes)
+
+        def deliver(receiver: ChunkReceiver, data: memoryview) -> None:
+            decode = partial(decode_sparse, data, header.size)
+            receiver.on_encoded_chunk(self.id, EncodedChunk(header, decode, False, lambda error: None))
+
+        if sparse is None:
+            self.send_chunk(peer, header, payload, dtype)
+        else:
+            self._transmit(peer, encode_sparse(sparse), deliver)
+
+    def _transmit(
+        self, peer: PeerId, data: bytes, deliver: Callable[[ChunkReceiver, memoryview], None]
+    ) -> None:
         other = self.cluster.peer_at(self.attached.get(peer, ""))
         if other is None:
             return
-        data = bytes(payload)
         receiver_starts = other.starts
 
         def arrive(corrupted: bool) -> None:
@@ -295,9 +317,13 @@ class SimPeer:
             if corrupted and received:
                 received[len(received) // 2] ^= 1
             if other.starts == receiver_starts:
-                other.run_action(lambda: other.receiver.on_chunk(self.id, header, memoryview(received)))
+                other.run_action(lambda: deliver(other.receiver, memoryview(received)))
 
-        self.network.send(self.name, other.name, header.size + CHUNK_HEADER_BYTES, arrive, lossy=True)
+        self.network.send(self.name, other.name, len(data) + CHUNK_HEADER_BYTES, arrive, lossy=True)
+
+    def is_faster_than_hashing(self, peer: PeerId) -> bool:
+        """Return False, because hashing takes almost no virtual time."""
+        return False
 
     def authenticates_chunks(self, peer: PeerId, size: int) -> bool:
         """Return False, because only digests detect the simulated corruption."""
@@ -323,6 +349,9 @@ class SimPeer:
             self.schedule(self._work_rng.random() * WORK_DURATION_S, lambda: self._on_work_done(outcome))
 
         self.schedule(self._work_rng.random() * WORK_DURATION_S, run)
+
+    def defer(self, tag: tuple[Any, Any]) -> None:
+        self.submit(0, tag, lambda: None)
 
     def _on_work_done(self, outcome: Outcome) -> None:
         self._outcomes.append(outcome)
