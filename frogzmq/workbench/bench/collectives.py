@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from frogzmq.backend.torch_version import all_gather_single, reduce_scatter_single
+from frogzmq.wire.blocks import BLOCK_BYTES, SMALL_GATHER_BYTES
 from frogzmq.workbench.bench.spec import DDP, TENSOR_EXTENTS, Extent
 
 _CHECK_BATCH_NUMEL = 1 << 18
@@ -78,6 +79,7 @@ class CollectiveCase(Case):
         numel = nbytes // 4
         self.shard_numel = numel // ranks
         self.base = pattern(numel)
+        self._generator = torch.Generator().manual_seed(nbytes)  # equal on all ranks
         input_extent, output_extent = TENSOR_EXTENTS[collective]
         self.input = torch.empty(self._numel(input_extent, numel))
         self.output = (
@@ -94,6 +96,13 @@ class CollectiveCase(Case):
         if self.output is not self.input:
             self.output.fill_(-1.0)
         torch.mul(self.base[: self.input.numel()], self.rank + 1, out=self.input)
+
+    def prepare(self) -> None:
+        """Change every block of a broadcast or all_gather, because frogzmq would not send it again."""
+        if self.collective in ("broadcast", "all_gather") and self.input.nbytes > SMALL_GATHER_BYTES:
+            stride = BLOCK_BYTES // self.input.element_size() // 2
+            changed = self.base[: self.input.numel() : stride].uniform_(generator=self._generator)
+            self.input[::stride] = changed * (self.rank + 1)
 
     def run(self, group: Any) -> None:
         match self.collective:

@@ -12,6 +12,7 @@ import typer
 from rich.console import Console
 from typer.testing import CliRunner
 
+from frogzmq.wire.blocks import split_blocks
 from frogzmq.workbench.bench.launch import LayoutResult
 from frogzmq.workbench.bench.main import app, check_divisible, make_spec
 from frogzmq.workbench.bench.measure import BackendStats
@@ -219,3 +220,18 @@ def test_full_run_times_and_checks_ddp_steps(tmp_path: Path) -> None:
     (cell,) = json.loads(out.read_text())["layouts"][0]["cells"]
     assert (cell["collective"], cell["nbytes"]) == ("ddp", 5 << 20)
     assert all(figures["count"] >= 2 and figures["median_s"] > 0 for figures in cell["figures"])
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("collective", ["broadcast", "all_gather"])
+def test_no_block_is_sent_twice(collective: str) -> None:
+    from frogzmq.workbench.bench.collectives import CollectiveCase
+
+    blocks = []
+    for nbytes in (2 << 20, 4 << 20):
+        case = CollectiveCase(collective, nbytes, 0, 2)
+        for _ in range(2):
+            case.fill()
+            case.prepare()
+            blocks += map(bytes, split_blocks(memoryview(case.input.numpy().tobytes())))
+    assert len(set(blocks)) == len(blocks)
