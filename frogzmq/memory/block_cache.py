@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import mmap
-import threading
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-from frogzmq.platform import memory
-from frogzmq.platform.shared_memory import available_memory, map_private
+from frogzmq.platform import forks, memory
+from frogzmq.platform.shared_memory import available_memory
 from frogzmq.types import GroupId
 from frogzmq.wire.blocks import BLOCK_BYTES
 
@@ -48,7 +47,7 @@ class BlockCache:
         self._mappings: list[mmap.mmap] = []
         self._num_slots = 0  # in use or free
         self._free: list[int] = []
-        self._lock = threading.Lock()
+        self._lock = forks.lock()
 
     @property
     def used_bytes(self) -> int:
@@ -113,7 +112,7 @@ class BlockCache:
     def _map_next_slot(self) -> bool:
         if self._num_slots == len(self._mappings) * SLOTS_PER_MAPPING:
             try:
-                self._mappings.append(map_private(SLOTS_PER_MAPPING * BLOCK_BYTES))
+                self._mappings.append(memory.map_small_pages(SLOTS_PER_MAPPING * BLOCK_BYTES))
             except OSError:  # The address space is limited, or memory is not overcommitted.
                 return False
         return True

@@ -19,6 +19,15 @@ def total_memory() -> int | None:
         return None
 
 
+def map_small_pages(size: int) -> mmap.mmap:
+    """Map private memory for ``mark_reclaimable``. Linux would drop the marks when it forms a huge page."""
+    mapping = map_private(size)
+    if sys.platform == "linux":
+        with suppress(OSError):  # The kernel has no transparent huge pages.
+            mapping.madvise(mmap.MADV_NOHUGEPAGE)
+    return mapping
+
+
 def mark_reclaimable(mapping: mmap.mmap, start: int, size: int) -> bool:
     """Let the kernel zero a range of a private mapping when memory is short, until it is written again.
 

@@ -16,6 +16,9 @@ from frogzmq.wire.messages.calls import CallReply, CallRequest, FinishCall, Serv
 
 # A peer imports these on first use. A worker's peer cannot wait, because pip may replace them under it.
 _LAZY_MODULES = (
+    "frogzmq.daemon.reuse.receiving",
+    "frogzmq.daemon.reuse.sending",
+    "frogzmq.memory.block_cache",
     "frogzmq.memory.message_buffers",
     "frogzmq.memory.op_buffers",
     "frogzmq.memory.shared_buffer",

@@ -202,9 +202,7 @@ class PeerNetwork:
         previous_sample_at = uplink.sampled_at
         rate = uplink.sample(now)
         self._sample_fast_link()
-        for host, nbytes in uplink.acked_bytes.items():
-            if 8 * nbytes > HASHING_BPS * (now - previous_sample_at):
-                self._fast_until[host] = now + FAST_LINK_TTL_S
+        self._find_fastest_links(now, now - previous_sample_at)
         transport.scheduler.update_rate(now)
         transport.add_lanes(uplink.lossy_hosts)
         for peer in transport.peers_at(uplink.progressing_hosts | transport.scheduler.backlogged_hosts()):
@@ -247,6 +245,11 @@ class PeerNetwork:
             rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
         busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
         self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
+
+    def _find_fastest_links(self, now: float, elapsed_s: float) -> None:
+        for host, nbytes in self.uplink.acked_bytes.items():
+            if 8 * nbytes > HASHING_BPS * elapsed_s:
+                self._fast_until[host] = now + FAST_LINK_TTL_S
 
     def count_sent(self, now: float) -> None:
         """Report to the core the bytes sent to each peer since the last call. Used only to display rates."""

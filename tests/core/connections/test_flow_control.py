@@ -221,3 +221,20 @@ def test_store_sees_that_a_link_is_still_connecting() -> None:
     core.peers.connect_for_job(other, 0.0)
     assert core.store_links.is_connecting(other.peer)
     assert not core.store_links.is_up(other.peer)
+
+
+def test_credit_for_references_does_not_mark_an_overtaken_chunk_as_delivered() -> None:
+    flow, out = with_chunks(1)
+    for index in range(1, 10):
+        flow.send(chunk(index), out)
+        flow.on_omitted(BOB, SIZE)
+        flow.on_credit(BOB, index * SIZE, out)
+    assert is_pending(flow, 0, 0.0)
+
+
+def test_requested_blocks_overtake_the_queued_chunks_of_their_operation() -> None:
+    flow, out = with_chunks(4)
+    flow.send(SendChunk(BOB, chunk(0).header, request=object()), out)
+    out.clear()
+    flow.on_credit(BOB, SIZE, out)
+    assert sent_chunks(out) == [(1, 0)]
