@@ -56,7 +56,7 @@ def main():
         for rank in ARRIVAL_ORDER:
             turns[rank].set()
             event = receive(socket, "contribution")
-            print(f"contribution of rank {event['ranks'][0]}: {event['digests'][0][:16]}")
+            print(f"contribution of rank {event['ranks'][0]}: {event['hash'][:16]}")
         print(f"{receive(socket, 'op')['what']} is complete: {results.get(timeout=TIMEOUT_S)}")
         finished.set()
         for process in ranks.processes:
