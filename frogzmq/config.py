@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args
 
 from pydantic import (
+    AfterValidator,
     AliasChoices,
     BaseModel,
     BeforeValidator,
@@ -229,6 +230,12 @@ def as_bytes(value: object) -> object:
     return int(_parse_quantity(value, _BYTE_UNITS, expected)) if isinstance(value, str) else value
 
 
+def _check_cache_size(size: int) -> int:
+    if 0 < size < 1 << 20:
+        raise ValueError("0 for no cache, or at least 1 MiB, with a unit as in '4GiB'")
+    return size
+
+
 def as_rate(value: object) -> object:
     """Convert a rate such as ``"40Mbit"`` to bits per second."""
     return _parse_quantity(value, _RATE_UNITS, "a rate such as '40Mbit', '1Gbit' or '500kbit'")
@@ -309,6 +316,7 @@ def _as_tcp_mss(value: object) -> object:
 
 
 Size = Annotated[int, BeforeValidator(as_bytes)]
+CacheSize = Annotated[Size, Field(ge=0, le=1 << 48), AfterValidator(_check_cache_size)]
 Rate = Annotated[float, BeforeValidator(as_rate), Field(ge=1e3, le=1e12)]  # bits per second
 Address = Annotated[str, BeforeValidator(_as_host)]
 Port = Annotated[int, Field(ge=0, lt=1 << 16)]
@@ -396,7 +404,7 @@ class PeerConfig(BaseModel):
     """Directory for the arena's files. Defaults to `/dev/shm` on Linux if it has enough space, and otherwise
     to the runtime directory. Each machine uses its own subdirectory. A relative path is relative to the
     directory of the settings file."""
-    gather_cache_bytes: Annotated[Size, Field(ge=0, le=1 << 48)] | None = None
+    gather_cache_bytes: CacheSize | None = None
     """Limit on the [gather cache](networking.md#the-gather-cache), which holds repeated all-gathers,
     for all jobs together. `0` turns the cache off. Defaults to a quarter of the available memory where the
     kernel can reclaim the cache, and to no cache elsewhere. It is not allocated in advance."""

@@ -104,6 +104,7 @@ def test_unknown_key_error_names_the_file_and_suggests_a_key(toml) -> None:
         ("encryption = 'none'", ["encryption = 'none'", "'full', 'control' or 'off'"]),
         ("arena_bytes = '2 frogs'", ["arena_bytes = '2 frogs'", "2GiB"]),
         ("arena_bytes = 5", ["arena_bytes = 5", "1048576"]),
+        ("gather_cache_bytes = 4", ["gather_cache_bytes = 4", "0 for no cache", "4GiB"]),
         ("peers = ['1.2.3.4']", ["peers.0 = '1.2.3.4'", "tcp://"]),
         (
             "peers = ['tcp://192.168.1.21:29650/KEY']",

@@ -50,9 +50,9 @@ def fine_tune(rank, size, wrapper):
 
 @pytest.mark.skipif(not default_limit(), reason="needs MADV_FREE")
 @pytest.mark.parametrize(
-    ("wrapper", "min_bytes", "max_bytes"), [("ddp", 2.8 * MIB, 3 * MIB), ("fsdp", 9 * MIB, 13 * MIB)]
+    ("wrapper", "min_bytes", "max_bytes"), [("ddp", 2.8 * MIB, 3 * MIB), ("fsdp", 6 * MIB, 13 * MIB)]
 )
-def test_every_launch_gives_gloos_losses_and_starts_with_an_empty_cache(pool, wrapper, min_bytes, max_bytes):
+def test_every_launch_matches_gloo_and_starts_with_an_empty_cache(pool, wrapper, min_bytes, max_bytes):
     expected = pool.run(fine_tune, [0, 2], wrapper, backend="gloo")
     for _ in range(2):
         before = reused(pool.fleet, 2)

@@ -143,7 +143,7 @@ def test_the_widest_row_fits_80_columns(blocked_job: Any) -> None:
         "sent_bytes_per_s": 3e9,
         "rtt_s": 0.00123,
         "gpus": [{"busy": 1.0}],
-        "counters": {"internal_errors": 2},
+        "counters": {"internal_errors": 2, "bytes_reused": 3 << 30},
         "state": "dialling",
     }
     console = Console(width=79, record=True)
@@ -151,6 +151,7 @@ def test_the_widest_row_fits_80_columns(blocked_job: Any) -> None:
     text = console.export_text()
     assert text.count("…") == 1
     assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "2 internal errors"))
+    assert "Saved: 3.0 GiB on all machines" in text
 
 
 def test_event_log_is_bounded_and_survives_a_truncated_line(

@@ -336,7 +336,7 @@ def _arena(snapshot: Row) -> Text:
     if arena["fallback"]:
         line.append(" (using a file, because shared memory was too small)", "yellow")
     cache = snapshot.get("gather_cache")
-    if cache and cache["used_bytes"]:
+    if cache and cache["max_bytes"]:
         size, limit = format_bytes(cache["used_bytes"]), format_bytes(cache["max_bytes"])
         line.append(f"\nGather cache: {size} of at most {limit}")
     return line

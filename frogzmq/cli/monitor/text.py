@@ -220,7 +220,7 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
     if len(sites) > 1:
         yield Text(f"Sites: {describe_sites(sites)}")
     if reused_bytes := sum(row.get("counters", {}).get("bytes_reused", 0) for row in machines):
-        yield Text(f"Saved: {format_bytes(reused_bytes)} did not travel, because the receivers had it.")
+        yield Text(f"Saved: {format_bytes(reused_bytes)} on all machines, which already had that data.")
     for row in machines:
         name, reason = row["name"], row["reason"]
         if reason:

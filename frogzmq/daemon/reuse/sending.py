@@ -26,7 +26,7 @@ MIN_OMITTED_BYTES = 4 << 10  # More than the references of the largest chunk tak
 
 
 class _BlockHasher:
-    """Hashes the blocks of chunks, except of those that it has hashed recently. It is thread-safe."""
+    """Hashes the blocks of chunks, unless it has recently seen the same chunk. It is thread-safe."""
 
     def __init__(self) -> None:
         self._recent: OrderedDict[Digest, bytes] = OrderedDict()

@@ -79,9 +79,8 @@ class WantBlocks(OpControl, kind=100):
     """Reply to a sparse chunk that the sender of this message could not rebuild. The chunk is sent again."""
 
     chunk: tuple[RoleNumber, Rank, U32]  #: Its role, part and index.
-    blocks: Annotated[
-        list[U32], Field(max_length=limits.CHUNK_BLOCKS)
-    ]  #: The indices of the blocks to include.
+    blocks: Annotated[list[U32], Field(max_length=limits.CHUNK_BLOCKS)]
+    """The indices of the blocks to include."""
     has_cache: bool  #: If false, the group's later all-gathers are sent to this machine whole.
 
 

@@ -285,6 +285,16 @@ def test_progress_to_an_address_counts_for_all_machines_behind_that_nat() -> Non
         assert progressed == ["a", "b"]
 
 
+def test_only_a_link_that_recently_carried_a_very_high_rate_is_faster_than_hashing() -> None:
+    links = {host: SimpleNamespace(lane_set=SimpleNamespace(host=host)) for host in ("2.5G", "10G", "idle")}
+    uplink = Mock(acked_bytes={"2.5G": 31_000_000, "10G": 60_000_000})
+    network = Mock(uplink=uplink, transport=Mock(attached=links), _fast_until={})
+    PeerNetwork._find_fastest_links(network, 5.0, 0.1)
+    for now, expected in ((60.0, ["10G"]), (3600.0, [])):
+        network.driver.clock.return_value = now
+        assert [peer for peer in links if PeerNetwork.is_faster_than_hashing(network, peer)] == expected
+
+
 def test_background_chunks_wait_for_those_of_later_operations() -> None:
     scheduler, (lanes,) = make_scheduler(125.0, "one")
     scheduler.put(lanes, 0, b"", bytes(CHUNK), 1.0)  # uses up the tokens

@@ -23,6 +23,12 @@ SETTINGS = CoreSettings(chunk_bytes=4 * BLOCK_BYTES)
 LAYOUTS = ["ab", "abc", "aabb"]
 
 
+@pytest.fixture(autouse=True)
+def no_reclaim(monkeypatch):
+    """Some kernels reclaim pages without any pressure, which would change the counts."""
+    monkeypatch.setattr("frogzmq.platform.memory.mark_reclaimable", lambda *_: True)
+
+
 def make_cluster(layout="ab", cache_bytes=1 << 30, **options):
     cluster = make_sites(layout, settings=SETTINGS, **options)
     for peer in cluster.peers.values():
