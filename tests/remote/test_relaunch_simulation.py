@@ -49,6 +49,7 @@ def simulate(directory, seed):
 
 
 @pytest.mark.integration
+@pytest.mark.timeout(600)
 def test_the_invariants_hold_in_every_situation(tmp_path):
     seen = sum((simulate(tmp_path, seed) for seed in range(24)), Counter())
     assert [situation for situation in SITUATIONS if not seen[situation]] == []
