@@ -11,7 +11,7 @@ from frogzmq.types import Descriptor
 
 HISTORY_BUCKETS = 1 << 17
 BUCKET_ENTRIES = 8  # The history has a million entries, which take 4 MiB and cover 32 GiB of blocks.
-MIN_USEFUL_FRACTION = 1 / 16  # A broadcast's references were in vain if they saved less than this.
+MIN_USEFUL_FRACTION = 1 / 16  # A broadcast's references have failed if they saved less than this.
 WHOLE_BROADCASTS = 8  # After two such broadcasts in a row, this many are sent whole.
 MAX_DESCRIPTORS = 1024
 
@@ -46,7 +46,7 @@ class BroadcastBackoff:
     """
 
     def __init__(self) -> None:
-        # For each descriptor whose latest references were in vain, the broadcasts still to be sent whole.
+        # For each descriptor whose latest references saved too little, the broadcasts still to be sent whole.
         self._remaining: dict[Descriptor, int] = {}
 
     def should_try(self, descriptor: Descriptor) -> bool:

@@ -284,3 +284,14 @@ def test_every_result_keeps_its_bits_under_faults(seed):
         assert [seq for seq, result in cluster.results[rank].items() if result != expected[seq]] == []
         receiver = cluster.host_of[rank].driver.reference_receiver
         assert (receiver._ops, receiver._waiting_cost) == ({}, 0)
+
+
+def test_dozen_machines_in_two_buildings_reuse_their_data():
+    layout = "a" * 6 + "b" * 6
+    cluster = make_cluster(layout)
+    cluster.checks = False
+    assert agreed_sites(cluster) == layout
+    model = Random(1).randbytes(MODEL)
+    assert run(cluster, post_broadcast, [model] * 11 + [bytes(MODEL)]) == MODEL
+    sent = [run(cluster, post_gather, shards(cluster, 0)) for _ in range(3)]
+    assert sent == [12 * 11 * SHARD, 12 * 11 * SHARD, 0]
