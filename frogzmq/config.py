@@ -450,6 +450,11 @@ def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
     return os.environ if env is None else env
 
 
+def auxiliary_environment(env: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return the variables for a process that runs frogzmq's own code, without the hooks of a program."""
+    return {name: value for name, value in environment(env).items() if name != HOOKS_VARIABLE}
+
+
 def mutable_environment() -> MutableMapping[str, str]:
     """Return this process's environment, for code that must change it."""
     return os.environ

@@ -38,7 +38,7 @@ from typing import Protocol
 
 import frogzmq
 from frogzmq.compat import module_command
-from frogzmq.config import HOOKS_VARIABLE, environment, load_config, locate_runtime_dir, state_dir
+from frogzmq.config import auxiliary_environment, environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import expand_path, translate_disk_full_errors
 from frogzmq.logs import log_routine
@@ -284,10 +284,9 @@ def _start_lock(directory: Path) -> Iterator[None]:
 
 def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> subprocess.Popen[bytes]:
     """Start ``python -m frogzmq.daemon`` detached, out of reach of signals such as Ctrl-C."""
-    child_env = dict(environment(env))
+    child_env = auxiliary_environment(env)
     # The peer outlives the job, and its hashes of data from the network must stay unpredictable.
-    for name in ("PYTHONHASHSEED", HOOKS_VARIABLE):
-        child_env.pop(name, None)
+    child_env.pop("PYTHONHASHSEED", None)
     package_root = os.fspath(Path(frogzmq.__file__).resolve().parent.parent)
     python_path = child_env.get("PYTHONPATH")
     child_env["PYTHONPATH"] = f"{package_root}{os.pathsep}{python_path}" if python_path else package_root

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from frogzmq.backend import lone_ranks
-from frogzmq.config import GPU_INDICES_VARIABLE, mutable_environment
+from frogzmq.config import GPU_INDICES_VARIABLE, auxiliary_environment, mutable_environment
 from frogzmq.errors import ConfigError
 from frogzmq.runtime.schedulers import slurm_task
 from frogzmq.tensors.accelerator import unmasked_index
@@ -114,7 +114,8 @@ def _count_devices(kind: str) -> int:
         return torch.accelerator.device_count()
     command = [sys.executable, "-c", f"import torch; print(torch.{kind}.device_count())"]
     try:
-        return int(subprocess.check_output(command, timeout=DEVICE_COUNT_TIMEOUT_S).split()[-1])
+        output = subprocess.check_output(command, env=auxiliary_environment(), timeout=DEVICE_COUNT_TIMEOUT_S)
+        return int(output.split()[-1])
     except subprocess.SubprocessError as error:
         raise ConfigError(
             f"Cannot count this machine's GPUs: {error} Check them with `frogzmq doctor --device`."

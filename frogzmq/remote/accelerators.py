@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from frogzmq.compat import StrEnum
+from frogzmq.config import auxiliary_environment
 from frogzmq.errors import ConfigError
 from frogzmq.text import plural
 from frogzmq.wire import limits
@@ -149,7 +150,7 @@ def _ask_torch(verb: str, script: str, env: Mapping[str, str], timeout_s: float)
     try:
         done = subprocess.run(
             [sys.executable, "-c", script],
-            env=env,
+            env=auxiliary_environment(env),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             encoding="utf-8",

@@ -124,3 +124,12 @@ def test_a_budget_reaches_its_gpu_after_masking(launch, monkeypatch, local_rank,
     assert choose_budgets(device, {0: 100, 1: 101, 3: 103}).device == budget
     os.environ["FROGZMQ_MAX_MEMORY"] = "0=100,1=101,3=103"
     assert choose_budgets(device).device == budget
+
+
+def test_the_process_that_counts_gpus_has_no_hooks(launch, monkeypatch):
+    launch("amd", FROGZMQ_HOOKS='{"mode": "team"}', HIP_VISIBLE_DEVICES="2,3")
+    count = mock.Mock(return_value=b"2")
+    monkeypatch.setattr(launchers.subprocess, "check_output", count)
+    launchers.hide_launcher()
+    env = count.call_args.kwargs["env"]
+    assert (env.get("FROGZMQ_HOOKS"), env["HIP_VISIBLE_DEVICES"]) == (None, "2,3")

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from packaging.specifiers import SpecifierSet
 
+from frogzmq.config import auxiliary_environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import DISK_FULL_ERRNOS
 from frogzmq.platform import processes, signals
@@ -265,7 +266,7 @@ class Installation:
             process = subprocess.Popen(
                 [*command, f"--python={interpreter(self.directory)}", *arguments],
                 cwd=self._scratch,
-                env=env,
+                env=auxiliary_environment(env),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,

@@ -14,6 +14,7 @@ from importlib import metadata
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from frogzmq.config import auxiliary_environment
 from frogzmq.platform import IS_LINUX
 from frogzmq.remote.dependencies.local_indexes import uv_indexes
 from frogzmq.remote.dependencies.requirements import Requirements
@@ -34,7 +35,7 @@ def from_files(wanted: Requirements, env: Mapping[str, str], log: Callable[[str]
         return {}
     command = [sys.executable, "-c", _PRINT_OPTIONS]
     try:
-        output = subprocess.check_output(command, cwd=sys.prefix, env=env, timeout=60)
+        output = subprocess.check_output(command, cwd=sys.prefix, env=auxiliary_environment(env), timeout=60)
     except subprocess.SubprocessError:
         log("Warning: pip's settings cannot be read. Check `python -m pip install --help` on the worker.")
         return {}
