@@ -16,6 +16,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -174,6 +175,38 @@ def test_a_save_by_time_is_postponed_while_writing(tmp_path: Path, disk: Blocked
     disk.release.set()
     checkpoint.wait()
     assert checkpoint.is_due(2)
+
+
+@pytest.mark.parametrize(
+    ("megabytes", "options", "intervals"),
+    [
+        (100, {}, [60] * 5),
+        (3000, {}, [60, 180, 540, 600, 600]),
+        (30_000, {}, [60, 180, 540, 1620, 1800]),
+        (3000, {"seconds": 60}, [60] * 5),
+    ],
+)
+def test_the_default_interval_grows_with_the_state(
+    tmp_path, monkeypatch, caplog, megabytes, options, intervals
+):
+    def save_when_due(step):
+        nonlocal now
+        start = now
+        while not checkpoint.is_due(step):
+            now += 1
+        checkpoint.save_behind(snapshot(step, {"w": torch.zeros(megabytes, dtype=torch.uint8)}))
+        checkpoint.wait()
+        return now - start
+
+    now = 0
+    monkeypatch.setattr("frogzmq.team.state.checkpoint.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr("frogzmq.team.state.checkpoint.TARGET_BYTES_PER_S", 5)  # a byte stands for 1 MB
+    caplog.set_level("INFO", "frogzmq")
+    checkpoint = pickle.loads(pickle.dumps(Checkpoint(tmp_path, **options)))
+    assert [save_when_due(step) for step in range(1, 6)] == intervals
+    assert ("the interval between saves grows to 3m" in caplog.text) == (180 in intervals)
+    checkpoint.load()  # another start
+    assert save_when_due(6) == 60
 
 
 def test_waiting_has_a_deadline(tmp_path: Path, disk: BlockedDisk, monkeypatch: pytest.MonkeyPatch) -> None:

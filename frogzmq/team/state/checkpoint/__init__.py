@@ -13,18 +13,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from frogzmq.advice import option
 from frogzmq.client.store import StoreClient
 from frogzmq.config import environment, locate_runtime_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.files import expand_path
+from frogzmq.logs import log_routine
 from frogzmq.runtime.directories import is_listening
 from frogzmq.store import checkpoint_entries
 from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.store.disk import Store
+from frogzmq.store.states import data_chunks
 from frogzmq.team.state.checkpoint.background import BackgroundWriter
 from frogzmq.team.state.checkpoint.finite import FiniteCheck
 from frogzmq.team.state.content import Assembly, Content
 from frogzmq.tensors.conversion import Bytes
+from frogzmq.text import format_bytes, format_duration
 from frogzmq.wire.team import StateManifest
 
 if TYPE_CHECKING:
@@ -33,6 +37,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 DEFAULT_INTERVAL_S = 60.0
+# For a large state, the default interval grows with each save until the writes average this rate.
+TARGET_BYTES_PER_S = 5e6
+INTERVAL_GROWTH = 3
+MAX_INTERVAL_S = 1800.0
 REPEAT_ERROR_INTERVAL_S = 600.0  # a failure that persists is logged again this often
 
 
@@ -74,8 +82,9 @@ class Checkpoint:
     Args:
         folder: The checkpoint directory. It is created if needed. `~` and environment variables are expanded.
         steps: Save every this many steps. With DiLoCo, this counts exchanges.
-        seconds: Save every this many seconds. Defaults to 60 unless `steps` is given. If both are given,
-            either one triggers a save.
+        seconds: Save every this many seconds. If `steps` is also given, either one triggers a save. If
+            neither is, the interval begins at 60 seconds. For a state of more than 300 MB, it then triples
+            with each save until the writes average 5 MB/s, up to half an hour.
 
     Attributes:
         error: Why the last save failed, or why the directory cannot be written. Empty after a successful
@@ -94,6 +103,7 @@ class Checkpoint:
     """
 
     _is_decided = False  # whether an integration has already chosen between a new run and a resume
+    _has_default_interval = False  # pickles of earlier releases lack it
 
     def __init__(
         self, folder: str | os.PathLike[str], *, steps: int | None = None, seconds: float | None = None
@@ -106,6 +116,7 @@ class Checkpoint:
         self.folder = expand_path(os.fspath(folder), environment(), "checkpoint").absolute()
         self.steps = steps
         self.seconds = seconds or (None if steps else DEFAULT_INTERVAL_S)
+        self._has_default_interval = steps is None and seconds is None
         self._init_process_state()
 
     def _init_process_state(self) -> None:
@@ -118,6 +129,8 @@ class Checkpoint:
         self._last_time = time.monotonic()
         self._logged_cause = ""
         self._logged_time = 0.0
+        self._default_interval_s = DEFAULT_INTERVAL_S
+        self._may_lengthen = False  # whether the default interval has caused the current save
         self._job = ""  # the name under which the peer serves the checkpoints, if it does
         self._is_served = True
 
@@ -188,7 +201,7 @@ class Checkpoint:
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle only the settings. Pickles name this module, so the class must stay in it."""
-        return {"folder": self.folder, "steps": self.steps, "seconds": self.seconds}
+        return {name: getattr(self, name) for name in ("folder", "steps", "seconds", "_has_default_interval")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -211,6 +224,7 @@ class Checkpoint:
         self._last_step = 0
         self._last_time = time.monotonic()
         self._logged_cause = ""
+        self._default_interval_s = DEFAULT_INTERVAL_S
         self._set_error(self._files.prepare())
         content = _load_newest(self._files)
         if content is not None:
@@ -240,7 +254,11 @@ class Checkpoint:
             return True
         if self.seconds is None or step == self._last_step or self._background.busy:
             return False
-        return time.monotonic() - self._last_time >= self.seconds
+        is_default = self._has_default_interval and self.seconds == DEFAULT_INTERVAL_S  # a script may set it
+        interval_s = self._default_interval_s if is_default else self.seconds
+        is_due = time.monotonic() - self._last_time >= interval_s
+        self._may_lengthen = is_default and is_due
+        return is_due
 
     def save_behind(self, content: Content) -> None:
         """Save `content` in the background, without blocking. Used by `Team`.
@@ -314,6 +332,23 @@ class Checkpoint:
     def _save_in_background(self, content: Content) -> None:
         with suppress(Exception):  # ``save`` has reported it
             self.save(content)
+            if self._may_lengthen:
+                self._lengthen_interval(sum(size for _, size in data_chunks(content.manifest)))
+
+    def _lengthen_interval(self, nbytes: int) -> None:
+        self._may_lengthen = False
+        interval_s = min(
+            INTERVAL_GROWTH * self._default_interval_s, nbytes // TARGET_BYTES_PER_S, MAX_INTERVAL_S
+        )
+        if interval_s > self._default_interval_s:
+            self._default_interval_s = interval_s
+            log_routine(
+                logger,
+                "A checkpoint has %s, so the interval between saves grows to %s. To choose it, pass %s.",
+                format_bytes(nbytes),
+                format_duration(interval_s),
+                option("checkpoint=frogzmq.Checkpoint(DIR, seconds=N)", "--checkpoint-interval"),
+            )
 
     def _set_error(self, text: str) -> None:
         """Publish the outcome of a save. A failure is logged unless the same one was logged recently."""
