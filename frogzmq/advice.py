@@ -6,6 +6,7 @@ _FLAGS = {
     "prepare_trainer()": "frogzmq run --team",
     "TeamStrategy": "frogzmq run --team",
     "exchange=": "--exchange",
+    'exchange="bf16"': "--exchange bf16",
     "exchange=QuantizedState(bits=8)": "--exchange int8",
     "exchange=QuantizedState(bits=4)": "--exchange fp4",
     "whole_batches=True": "--whole-batches",

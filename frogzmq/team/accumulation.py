@@ -12,6 +12,8 @@ from frogzmq.team.schedule import Spans, count, union
 
 
 def scale_gradients(model: nn.Module, factor: float) -> None:
+    if factor == 1:
+        return
     for parameter in model.parameters():
         if parameter.grad is not None:
             parameter.grad.mul_(factor)
@@ -34,6 +36,10 @@ class Accumulator:
         self._model = model
         self._samples = samples
         self._weight_per_sample = weight_per_sample  # an estimate
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all parts. The caller clears the gradients."""
         self.unit = 0.0
         self.weight = 0.0
         self.skipped: Spans = []

@@ -83,6 +83,8 @@ class Loop(Protocol):
 
     def accumulate(self, compute: Callable[[], Tensor], weight: float, unit: float) -> None: ...
 
+    def shrink_micro_batches(self) -> bool: ...
+
     def log(self, values: Mapping[str, Any]) -> None: ...
 
 
@@ -91,7 +93,7 @@ class MicroBatches:
 
     Attributes:
         loop: The loop that they belong to, for the integrations.
-        parts: The samples of each. They change during the step if a member is overdue.
+        parts: The samples of each. They change during the step if a member is overdue or runs out of memory.
         is_whole: Whether they are micro-batches of a single process.
     """
 

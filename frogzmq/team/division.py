@@ -25,6 +25,8 @@ class Division:
         idle_advice: Logged once if a step has fewer whole micro-batches than there are members.
         small_step_advice: The same for a step that is split and has too few samples. It follows "because".
         estimates_speedup: Whether time is proportional to the work, as the estimate of the speedup assumes.
+        may_shrink: Whether smaller micro-batches give the same gradient.
+        smaller_batches: How the user gets smaller micro-batches in a step of the same size.
     """
 
     whole: bool = False
@@ -39,6 +41,13 @@ class Division:
     )
     small_step_advice: str = ""
     estimates_speedup: bool = True
+    may_shrink: bool = False
+    smaller_batches: str = "Pass a smaller micro_batch_size to team.batches()"
+
+    @property
+    def memory_advice(self) -> str:
+        where = "on all members, because batches stay whole" if self.whole else "on this machine"
+        return f"{self.smaller_batches}. Do that {where}."
 
 
 def as_division(whole_batches: Any, has_micro_batches: bool) -> Division:

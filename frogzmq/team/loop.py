@@ -16,7 +16,7 @@ from torch import Tensor
 
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.tensor import streams_of
-from frogzmq.team import schedule
+from frogzmq.team import out_of_memory, schedule
 from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.context import TeamContext
@@ -231,6 +231,7 @@ class TrainingLoop(ABC):
         try:
             self.is_running = True
             signals.install()
+            out_of_memory.set_remedy(self.plan.division.memory_advice)
             member.log(f"This member trains on {describe_devices(self._model.parameters())}.", routine=True)
             # A backward pass in a device thread could not be interrupted while it waits for other members.
             with torch.autograd.set_multithreading_enabled(False):
@@ -239,12 +240,14 @@ class TrainingLoop(ABC):
                     yield batch
             monitor(self.step, heartbeat_means(member.finishers))
             self._seed("end")
+            out_of_memory.set_remedy("")
         except GeneratorExit as closing:
             handled = closing.__context__  # set if the script leaves as in `finally: team.leave()`
             while isinstance(handled, GeneratorExit):
                 handled = handled.__context__
             if isinstance(handled, Exception) and handled is not earlier_error and not signals.interrupted:
                 reason = describe_crash(handled)  # it still leaves cleanly, because the script may recover
+                out_of_memory.explain(handled)
             raise
         except (Exception, KeyboardInterrupt) as error:
             clean = False
@@ -310,8 +313,9 @@ class TrainingLoop(ABC):
         return self._load(0)
 
     def _micro_batches(self, accumulator: Accumulator, parts: list[Spans]) -> Iterator[Any]:
-        """Yield the micro-batches. ``parts`` can change meanwhile, if a member is overdue."""
+        """Yield the micro-batches. ``parts`` can change meanwhile, as ``MicroBatches`` describes."""
         index = 0
+        earlier_metrics = self._metrics.pending
         while not accumulator.is_complete:
             if accumulator is not self._accumulator or not self.is_running:
                 raise ConfigError(
@@ -321,6 +325,10 @@ class TrainingLoop(ABC):
                 self._is_last_part = index == len(parts) - 1
                 accumulator.start_part(parts[index])
                 yield self._load(index)
+                if not accumulator.in_part:  # ``shrink_micro_batches`` has reset it
+                    self._metrics.pending = earlier_metrics
+                    index = 0
+                    continue
                 accumulator.end_part()
                 index += 1
                 self._after_micro_batch(index)
@@ -328,6 +336,29 @@ class TrainingLoop(ABC):
                 if not parts:
                     self._loss_scaling.initialize()
                 self._complete_gradient()
+
+    def shrink_micro_batches(self) -> bool:
+        """Start this member's share again in smaller micro-batches, after the current one ran out of memory.
+
+        Returns False if that is impossible, or would change the result.
+        """
+        batcher, failed = self.feed.batcher, schedule.count(self._accumulator.part)
+        size = (failed + 1) // 2
+        may_shrink = self.plan.division.may_shrink and not batcher.is_whole
+        if not may_shrink or self._accumulator.is_complete or not batcher.min_size <= size < failed:
+            return False
+        self.member.log(
+            f"This member's GPU ran out of memory with {failed} samples in step {self.step}. It computes its "
+            f"share again, and from now on in micro-batches of at most {size}. The global batch is unchanged."
+        )
+        self.feed.shrink(size)
+        self._discard_gradient()
+        return True
+
+    def _discard_gradient(self) -> None:
+        """Undo all micro-batches of the step. A backward pass that raised has added to some gradients."""
+        self._model.zero_grad()
+        self._accumulator.reset()
 
     def _after_micro_batch(self, computed: int) -> None:  # noqa: B027  most loops have nothing to do
         """Adjust the step after the script has had ``computed`` of its micro-batches."""
@@ -357,14 +388,15 @@ class TrainingLoop(ABC):
         """Let ``compute`` run any backward passes for the current micro-batch, and return its loss.
 
         The gradient and the loss are multiplied by ``unit``, and divided by the team's total ``weight``.
-        They are exchanged after the last micro-batch, so ``compute`` may also modify the gradients.
+        Gradients are sent during the last micro-batch, so ``compute`` may modify them only after backward
+        passes that have run under ``Team.no_sync``. The exchange ends with the next call of ``backward``.
         """
         self._check_backward_allowed()
         self._accumulator.start_unscaled_passes(weight, unit)
-        before, self.syncs, self._in_team_backward = self.syncs, False, True
+        before, self._in_team_backward = self.syncs, True
         try:
             self._accumulator.add_loss(compute())
-            self._in_team_backward = False
+            self.syncs = self._in_team_backward = False
             self._end_pass()
         finally:
             self.syncs, self._in_team_backward = before, False

@@ -256,6 +256,10 @@ class TeamMember:
         with self._driver.lock:
             return self._machine.suffices(members)
 
+    def is_alone(self) -> bool:
+        with self._driver.lock:
+            return self._machine.is_alone()
+
     def view_holds(self) -> bool:
         with self._driver.lock:
             return self._machine.view_holds() and not self.group.error()

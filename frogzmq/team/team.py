@@ -32,6 +32,7 @@ from frogzmq.team.launch.names import team_name
 from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
 from frogzmq.team.member import MemberOptions
 from frogzmq.team.metrics import as_weight
+from frogzmq.team.protocol.encodings import BFLOAT16_BITS
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.setup.fields import config_settings
 from frogzmq.team.state.checkpoint import Checkpoint
@@ -68,9 +69,10 @@ def _check_options(alone: object, timeout: object, checkpoint: object, exchange:
         raise ConfigError(
             f"Team: checkpoint={checkpoint!r} is not allowed. Pass a directory or a frogzmq.Checkpoint."
         )
-    if not isinstance(exchange, QuantizedState | OuterExchange | None):
+    if exchange != "bf16" and not isinstance(exchange, QuantizedState | OuterExchange | None):
         raise ConfigError(
-            f"Team: exchange={exchange!r} is not allowed. Pass an instance of QuantizedState or DiLoCo."
+            f"Team: exchange={exchange!r} is not allowed. Pass 'bf16', or an instance of QuantizedState or "
+            "DiLoCo."
         )
 
 
@@ -103,14 +105,16 @@ class Team:
             beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, then to that of the
             other members, and otherwise to any number.
         checkpoint: A directory on this machine, or a `Checkpoint` to choose the interval. A directory is
-            written every 60 seconds. Training resumes from it automatically.
+            written every 60 seconds, or less often if the state is large.
+            Training resumes from it automatically.
         alone: What to do after losing half of the members or more, as in a network partition. With
             `"continue"`, each side keeps training, and the side with fewer steps rolls back when they
             reconnect. With `"wait"`, such a side waits. Members that left their loop do not count as lost.
         timeout: The number of seconds without a completed step after which `DeadlineExceeded` is raised. A
             member that keeps the others waiting for this long is dropped until it recovers.
-        exchange: How to reduce traffic on slow links: a `QuantizedState` to quantize gradients, or a `DiLoCo`
-            to synchronize only occasionally. By default, exact gradients are averaged in every step.
+        exchange: How to reduce traffic on slow links: `"bf16"` to send float32 gradients as bfloat16, a
+            `QuantizedState` to quantize them, or a `DiLoCo` to synchronize only occasionally. All three
+            change the result. By default, exact gradients are averaged in every step.
         config: Settings that identify the experiment, such as a dict, a dataclass or an `argparse.Namespace`.
             A member with a different `config` is refused. Leave out values that depend on the machine.
         resume_settings: Whose learning rate, other hyperparameters and schedule apply if the script's differ
@@ -154,7 +158,7 @@ class Team:
         checkpoint: Checkpoint | str | os.PathLike[str] | None = None,
         alone: Literal["continue", "wait"] = "continue",
         timeout: float = 1800.0,
-        exchange: QuantizedState | OuterExchange | None = None,
+        exchange: Literal["bf16"] | QuantizedState | OuterExchange | None = None,
         config: Any = None,
         resume_settings: Literal["checkpoint", "script"] = "checkpoint",
         frozen: Literal["share", "verify"] | None = None,
@@ -361,13 +365,17 @@ class Team:
         exchange = self._exchange
         if isinstance(exchange, OuterExchange):
             return {"exchange": "DiLoCo"} | exchange.for_team(self.model).describe()
-        return {"exchange": f"QuantizedState(bits={exchange.bits})" if exchange else "None"}
+        if isinstance(exchange, QuantizedState):
+            return {"exchange": f"QuantizedState(bits={exchange.bits})"}
+        return {"exchange": str(exchange)}
 
     def _create_loop(self, plan: LoopPlan) -> TrainingLoop:
         exchange = self._exchange
         if isinstance(exchange, OuterExchange):
             return DiLoCoLoop(plan, exchange.for_team(self.model), exchange.report, self._loop)
-        return GradientLoop(plan, exchange.bits if exchange else None, self._use_script_settings)
+        if isinstance(exchange, QuantizedState):
+            return GradientLoop(plan, exchange.bits, self._use_script_settings)
+        return GradientLoop(plan, BFLOAT16_BITS if exchange else None, self._use_script_settings)
 
     def backward(self, loss: Tensor, weight: float | Tensor | None = None) -> None:
         """Run the backward pass, and average the gradients and the loss over the team.

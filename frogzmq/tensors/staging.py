@@ -8,7 +8,8 @@ Host tensors are always allocated with ``device="cpu"``, because the script may 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -58,12 +59,24 @@ class ProducerStreams:
             if (stream := accelerator.current_stream()) not in streams:
                 streams.append(stream)
 
-    def join(self, device: torch.device) -> None:
-        """Make the device's current stream wait for the work that has been queued on the others."""
+    @contextmanager
+    def on_copy_stream(self, device: torch.device) -> Iterator[None]:
+        """Queue kernels on the stream that copies to the host, after the producers' work so far."""
         accelerator = accelerator_of(device)
-        for stream in self._streams.get(device, ()):
-            if stream != (current := accelerator.current_stream()):
-                Event(accelerator, stream).block(current)
+        if not accelerator.is_asynchronous:
+            yield
+            return
+        for stream in self._streams[device]:
+            Event(accelerator, stream).block(accelerator.to_host_stream)
+        with accelerator.use_stream(accelerator.to_host_stream):
+            yield
+
+    def are_idle(self) -> bool:
+        return all(
+            Event(accelerator_of(device), stream).query()
+            for device, streams in self._streams.items()
+            for stream in streams
+        )
 
 
 def _empty_on_host(like: Tensor) -> Tensor:
@@ -89,12 +102,14 @@ class HostTransfer:
     """A copy of an accelerator's tensor to contiguous host memory, which may still be in flight.
 
     The copy follows the work on the current stream. Do not modify the tensor before ``wait`` has returned.
+    ``is_from_copy_stream`` says that it was allocated within ``ProducerStreams.on_copy_stream``.
     """
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, *, is_from_copy_stream: bool = False) -> None:
         # Resolve these on the device. `copy_` would do it on the host, without waiting for the transfer.
         tensor = tensor.detach().resolve_conj().resolve_neg()
-        self._source = tensor  # The allocator must not reuse its memory while the side stream reads it.
+        # The allocator must not give its memory to another stream's kernels while the copy reads it.
+        self._source = None if is_from_copy_stream else tensor
         self._staged = _empty_on_host(tensor)
         self._done = _start_copy(self._staged, tensor, tensor.device, mark_queued_work(tensor))
 

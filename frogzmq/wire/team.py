@@ -208,6 +208,7 @@ class StepReport(MetricsModel):
     pace: StreamingPace | None = None  #: If it is set, the plans follow it instead of ``speed``.
     step_s: float = 0.0  #: The duration of its previous step; 0 if there is none.
     waited_s: float = 0.0  #: The part of ``step_s`` that it spent in the exchange.
+    overhead_s: float = 0.0  #: The part of ``step_s`` outside the exchange that it spent copying gradients.
     uplink: PerSecond = 0.0  #: Its machine's upload bandwidth in bits per second; 0 if unknown.
     may_follow: bool = True  #: Whether the team may make it a follower.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.

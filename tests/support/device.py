@@ -26,7 +26,8 @@ import os
 import sys
 import threading
 import traceback
-from collections import deque
+import weakref
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -38,6 +39,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils import backend_registration
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 import frogzmq
@@ -67,7 +69,7 @@ class State:
     thread = _ThreadState()
     streams: list[Stream]
     contexts: set[int]  # the indices of the devices on which a driver would have created a context
-    pinned: set[int]  # the addresses of pinned storages
+    pinned: dict[int, int]  # the sizes of the pinned storages, by address
     copies_in_flight = 0  # to the host
     max_copies_in_flight = 0
     script_thread: threading.Thread
@@ -243,7 +245,9 @@ class DeferringAccelerator(accelerator.Accelerator):
         with self.select():
             State.contexts.add(State.thread.index)
         tensor = torch.empty(shape, dtype=dtype, device="cpu")
-        State.pinned.add(tensor.untyped_storage().data_ptr())
+        storage = tensor.untyped_storage()
+        State.pinned[storage.data_ptr()] = tensor.nbytes
+        weakref.finalize(storage, State.pinned.pop, storage.data_ptr(), None)
         return tensor
 
     def side_stream(self) -> Any:
@@ -373,6 +377,36 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     return target
 
 
+class Costs(TorchDispatchMode):
+    """Counts the bytes that frogzmq copies and allocates in a block, and the values that the CPU handles."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts: Counter[str] = Counter()
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = function(*args, **kwargs or {})
+        tensors = [each for each in tree_leaves((result, args)) if isinstance(each, Tensor) and each.dim()]
+        callers = [] if _lock._is_owned() else _frogzmq_callers()  # the lock is held while kernels run
+        is_ours = callers and callers[0][0].startswith(("tensors/", "team/gradients/"))
+        if is_ours and tensors and not function.is_view and "empty" not in function.__name__:
+            self._count(tensors, non_blocking=args[-1] is True)
+        return result
+
+    def _count(self, tensors: list[Tensor], non_blocking: bool) -> None:
+        counts, result = self.counts, tensors[0]
+        on_host = [tensor for tensor in tensors if tensor.is_cpu]
+        if len(on_host) == len(tensors):
+            counts["host values"] += result.numel()
+        elif on_host:
+            is_pinned = non_blocking and on_host[0].untyped_storage().data_ptr() in State.pinned
+            direction = "to host" if result.is_cpu else "to device"
+            counts[f"{'pinned' if is_pinned else 'blocking'} {direction}"] += result.nbytes
+            counts["peak pinned"] = max(counts["peak pinned"], sum(State.pinned.values()))
+        elif current_stream() is vars(accelerator.accelerator_of(result.device)).get("to_host_stream"):
+            counts["largest on the copy stream"] = max(counts["largest on the copy stream"], result.nbytes)
+
+
 def deliver_late(function: str) -> None:
     """Break the device: what this function of frogzmq copies to it arrives after the next optimizer step."""
 
@@ -423,7 +457,7 @@ class _Module:
 def register(like_mps: bool = False) -> torch.device:
     """Create the device and return it. With ``like_mps``, it has no float64, pinned memory or events."""
     State.like_mps = like_mps
-    State.streams, State.contexts, State.pinned = [], set(), set()
+    State.streams, State.contexts, State.pinned = [], set(), {}
     State.script_thread = threading.current_thread()
     State.visible_devices = os.environ.get("CUDA_VISIBLE_DEVICES")
     register_optimizer_step_post_hook(lambda *_: setattr(State, "waits", 0))

@@ -44,14 +44,14 @@ def train_two_towers(slow_thread: int) -> dict[bool, int]:
     model[3:].to(where)
     device.State.is_fast = True
     replica.BUCKET_BYTES = 1  # Each layer is a bucket. All have one size, so a wrong order raises no error.
-    post = exchange.GradientExchange._post
+    post = exchange._Operations.post
 
     def post_slowly(*args: object) -> None:
         if (threading.current_thread() is threading.main_thread()) == slow_thread:
             time.sleep(0.01)  # Without a lock, the other thread would overtake this one.
         post(*args)
 
-    exchange.GradientExchange._post = post_slowly
+    exchange._Operations.post = post_slowly
     threads = {False: set(), True: set()}
     for parameter in model.parameters():
         parameter.register_hook(lambda _: threads[multithreaded].add(threading.get_ident()))
@@ -128,7 +128,7 @@ def check_gradients(kind: str) -> tuple[int, int]:
     replica.BUCKET_BYTES = 1
     team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
     sent = []
-    model[0].weight.register_hook(lambda _: sent.append(len(team._loop._exchange._ops)))
+    model[0].weight.register_hook(lambda _: sent.append(len(team._loop._exchange._ops._ops)))
     with device.on_side_stream(where):
         for x in team.batches(ROWS, 8, steps=6):
             team.backward(model(x.to(where)).square().mean())
@@ -143,7 +143,7 @@ def check_gradients(kind: str) -> tuple[int, int]:
 def test_copies_and_sends_overlap_the_backward_pass(members: Members) -> None:
     team = members.start(partial(check_gradients, "gpu"), partial(check_gradients, "mps"))
     members.finish()
-    pending = exchange.MAX_BUCKETS_IN_TRANSFER
+    pending = packing.MAX_COPIES_IN_FLIGHT
     assert [member.error or member.value for member in team] == [(7 - pending, pending + 1), (7, 0)]
 
 
@@ -350,8 +350,8 @@ def pack_gradients_of_two_streams() -> list[float]:
         streams.add(gradients[0].mul_(2))
         with device.on_side_stream(where, wait=False):
             streams.add(gradients[1].mul_(3))
-            streams.join(where)
-            return packing.pack(gradients).tolist()
+            with streams.on_copy_stream(where):
+                return packing.pack(gradients).tolist()
 
 
 def test_a_bucket_waits_for_the_streams_of_all_its_gradients(members: Members) -> None:

@@ -192,7 +192,7 @@ def test_skipped_and_failed_micro_batches_are_left_out(scripted: ScriptedTeam, p
     medium = replace(medium, skips=((4, 0), (4, 1), (4, 2)))
     team = run(scripted, fast, medium, replace(slow, fails=((9, 0),)))
     check_run(*team, by_tokens=not plain)
-    assert [len(row["skipped"]) for row in team[0].notes] == [0, 5, 1, 5, 8, 0, 0, 10, 16, 4, 0, 0]
+    assert [len(row["skipped"]) for row in team[0].notes] == [0, 1, 5, 5, 8, 0, 0, 6, 16, 4, 0, 0]
 
 
 def test_a_weight_of_zero_hides_a_nan_loss(scripted: ScriptedTeam) -> None:

@@ -113,7 +113,8 @@ def test_a_member_that_computes_no_loss_gets_scaled_gradients(scripted, steps):
 
 
 def test_a_member_replays_steps_before_its_scaler_has_seen_a_loss(scripted):
-    (first,) = scripted.start(partial(train_in_micro_batches, None, whole=True))
+    script = partial(train_in_micro_batches, None, whole=True)
+    first, _ = scripted.start(script, script)  # a lone member keeps no results
     scripted.run_to(2)
     late = scripted.join(partial(train_in_micro_batches, 1024.0, whole=True))
     scripted.finish()

@@ -6,25 +6,29 @@ from types import SimpleNamespace
 
 import pytest
 
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS, Payoff, Timing
 from frogzmq.wire.messages.heartbeats import Heartbeat
 
 PIECES = [2] * 12
+SMALL = GradientSize(1000, 32)
 
 
 def has_two_machines(members):
     return len({member.who.peer for member in members}) >= 2
 
 
-def choose(uplinks, work_s, network_s, sites=(), *, late_s=(), machines=None, fixed=(), bits=32, speeds=None):
+def choose(
+    uplinks, work_s, network_s, sites=(), *, late_s=(), machines=None, fixed=(), gradient=SMALL, speeds=None
+):
     """Return the choice for equal members that one would need ``work_s`` for. ``network_s`` may be a list."""
     ranks = range(len(uplinks))
     members = [
         MemberInfo(SimpleNamespace(peer=machine), Heartbeat(id=f"{rank:016x}", pid=rank))
         for rank, machine in enumerate(machines or ranks)
     ]
-    payoff = Payoff(View("view", members, 0), PIECES, has_two_machines, bits)
+    payoff = Payoff(View("view", members, 0), PIECES, has_two_machines, gradient)
     speeds = [factor * sum(PIECES) / work_s for factor in speeds or [1] * len(ranks)]
     busy_s = [sum(PIECES) / sum(speeds) + late for late in late_s or [0] * len(ranks)]
     steps = WARM_UP_STEPS + MEASURED_STEPS
@@ -97,5 +101,22 @@ def test_the_reason_estimates_the_gain_from_larger_steps_and_from_quantization()
         "the samples per step, and gain at most 100%. The lossy exchange=QuantizedState(bits=8) would gain "
         "about 33%."
     )
-    assert "bits=4" not in choose([20] * 6, 24, 8, sites, bits=8).reason
+    assert "bits=4" not in choose([20] * 6, 24, 8, sites, gradient=GradientSize(1000, 8)).reason
     assert "bits=4" in choose([20] * 6, 24, 16, sites).reason
+    assert "lossy" not in choose([20] * 6, 24, 8, sites, gradient=GradientSize(250_000_000, 32)).reason
+
+
+@pytest.mark.parametrize(
+    ("bits", "bits_per_s", "advised"),
+    [
+        (32, 1e9, ["bf16"]),
+        (16, 1e9, []),
+        (8, 1e9, ["bf16"]),
+        (32, 1e8, ["bf16", "bits=8", "bits=4"]),
+        (8, 1e8, ["bits=4"]),
+    ],
+)
+def test_quantization_is_advised_only_if_it_saves_more_than_its_cpu_time(bits, bits_per_s, advised):
+    gradient = GradientSize(42_000_000, bits)
+    savings = gradient.savings(gradient.values * bits / bits_per_s + gradient.cpu_s)
+    assert all(word in name for word, name in zip(advised, savings, strict=True))

@@ -5,12 +5,17 @@ from __future__ import annotations
 import random
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from frogzmq.team import schedule
+from frogzmq.team.context import TeamContext
+from frogzmq.team.data.batching import Batcher
 from frogzmq.team.division import Division
+from frogzmq.team.gradients import timing
 from frogzmq.team.gradients.messages import StepLogger
 from frogzmq.team.gradients.speedup import SpeedupMeter, slow_member
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.planner import PiecePlanner
 from frogzmq.wire.messages.heartbeats import Heartbeat
@@ -75,16 +80,23 @@ def test_dividing_by_cost_keeps_four_members_busy():
     assert sum(costs) / sum(step_times(lambda _: [1.0] * 4, 100, Samples(32, costs))) > 3.9
 
 
-def logged_speed(work, speeds, network_s, allows_idle=True, update_s=0.0):
+def logged_speed(work, speeds, network_s, allows_idle=True, update_s=0.0, overhead_s=0.0):
     """Return the estimate and the messages after steps in which the members compute ``work``."""
     compute = [each / speed for each, speed in zip(work, speeds, strict=True)]
     exchanged_s = max(compute) + network_s
     reports = [
-        StepReport(check=0, speed=speed, step_s=exchanged_s + update_s, waited_s=exchanged_s - seconds)
+        StepReport(
+            check=0,
+            speed=speed,
+            step_s=exchanged_s + update_s + overhead_s,
+            waited_s=exchanged_s - seconds,
+            overhead_s=overhead_s,
+        )
         for speed, seconds in zip(speeds, compute, strict=True)
     ]
     batcher = SimpleNamespace(allows_idle=allows_idle, batch_size=sum(work), smallest_share=1)
     steps = SimpleNamespace(batcher=batcher, names="abc"[: len(work)], speedup=SpeedupMeter(len(work)))
+    steps.gradient = GradientSize(1000, 32)
     messages = []
     logger = StepLogger(lambda text, routine=False: messages.append(text), Division())
     for _ in range(50):
@@ -96,7 +108,47 @@ def logged_speed(work, speeds, network_s, allows_idle=True, update_s=0.0):
 def test_the_speedup_counts_the_time_that_one_member_would_also_need():
     estimate, messages = logged_speed([4, 8], [4.0, 8.0], network_s=0.1, update_s=0.5)
     assert estimate.factor == pytest.approx((12 / 8 + 0.5) / 1.6)
-    assert messages == ["The team is 1.25 times as fast as its fastest member, b, would be alone."]
+    assert messages == ["The team is at most 1.25 times as fast as its fastest member, b, would be alone."]
+
+
+def test_copying_gradients_is_not_work_that_one_member_would_need():
+    estimate, _ = logged_speed([4, 4], [4.0, 4.0], network_s=0.1, overhead_s=0.5)
+    assert estimate.factor == pytest.approx(2 / 1.6)
+
+
+def test_one_working_member_is_never_faster_than_alone():
+    meter = SpeedupMeter(2)
+    working = StepReport(check=0, speed=8.0, step_s=1.1, waited_s=0.1)
+    idle = StepReport(check=0, speed=8.1, step_s=1.1, waited_s=0.5)  # its optimizer is slow
+    for _ in range(20):
+        meter.record([8, 0], [working, idle])
+    assert meter.estimate.factor == pytest.approx(1 / 1.1)
+
+
+def test_a_members_speed_leaves_out_the_teams_own_work(monkeypatch):
+    clock = SimpleNamespace(perf_counter=lambda: 0.0)
+    monkeypatch.setattr(timing, "time", clock)
+    timer = timing.StepTimer(TeamContext(), [], 8)
+    timer.start_step()
+    clock.perf_counter = lambda: 3.0
+    timer.exclude(1.0)
+    timer.end_work(8, 8)
+    timer.end_exchange()
+    assert (timer.speed, timer.overhead_s) == (4.0, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("members", "costs", "expected"),
+    [
+        (1, None, [[0, 1], [2, 3], [4]]),
+        (2, None, [[0], [1, 2], [3, 4]]),
+        (2, np.array([9, 8, 1, 5, 4]), [[2], [3, 4], [0, 1]]),
+    ],
+)
+def test_with_several_members_the_largest_micro_batch_is_last(members, costs, expected):
+    source = SimpleNamespace(indices=lambda epoch, spans: schedule.positions(spans))
+    parts = Batcher(source, 10, 2, costs=costs, members=members).micro_batches(0, [(0, 5)])
+    assert list(map(schedule.positions, parts)) == expected
 
 
 def test_a_lone_member_has_no_speedup():
@@ -105,8 +157,8 @@ def test_a_lone_member_has_no_speedup():
 
 def test_a_slow_network_is_named_once_with_its_remedies():
     _, (message,) = logged_speed([4, 4], [4.0, 4.0], network_s=3.0)
-    assert "is 0.50 times as fast" in message
-    assert all(word in message for word in ("wait for the network", "Accumulate", "quantize", "DiLoCo"))
+    assert "is at most 0.50 times as fast" in message
+    assert all(word in message for word in ("wait for the network", "Accumulate", "bits=8", "DiLoCo"))
 
 
 def test_an_idle_member_is_named_if_it_only_adds_the_exchange():
@@ -117,7 +169,7 @@ def test_an_idle_member_is_named_if_it_only_adds_the_exchange():
 def test_a_slow_member_that_must_compute_is_named():
     _, (warning, message) = logged_speed([7, 1], [100.0, 1.0], network_s=0.01, allows_idle=False)
     assert warning.startswith("b makes the steps 12.5 times as long as they would be without it")
-    assert "is 0.08 times as fast" in message
+    assert "is at most 0.08 times as fast" in message
     assert "The others wait for b." in message
 
 

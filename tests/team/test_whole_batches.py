@@ -267,7 +267,7 @@ def test_members_that_only_prefer_whole_batches_split_while_their_sizes_differ(s
     other = scripted.join(partial(script, micro_batch_size=3))
     scripted.finish()
     check_finished(first, other)
-    assert [list(map(len, member.notes[-1].computed)) for member in (first, other)] == [[4, 2], [3, 3]]
+    assert [list(map(len, member.notes[-1].computed)) for member in (first, other)] == [[2, 4], [3, 3]]
     assert first.log.count("Splitting.") == 1
 
 
@@ -294,7 +294,7 @@ def test_costs_balance_a_step_and_group_similar_samples(scripted):
     for member in (a, b):
         batches = [costs[batch].tolist() for batch in member.notes[-1].computed]
         assert sum(map(sum, batches)) == 52
-        assert min(batches[0]) >= max(batches[1])
+        assert max(batches[0]) <= min(batches[1])
 
 
 @pytest.mark.parametrize(

@@ -120,7 +120,7 @@ def _training(job: Row, width: int) -> Iterator[Text]:
     facts = [step, *epoch, pace] if job["steps"] or job["members"] else [f"{job['ops_done']} ops done"]
     facts += [size_text, f"{format_duration(job['elapsed_s'])} elapsed"]
     if job.get("speedup"):
-        facts.insert(-1, f"{job['speedup']:.2f}× the fastest member alone")
+        facts.insert(-1, f"at most {job['speedup']:.2f}× the fastest member alone")
     if all(row["state"] == "waiting" for row in job["processes"]):
         facts = [f"waiting for more machines ({size_text} so far)"]
     if job["left_s"]:

@@ -253,7 +253,7 @@ JOB_METRICS: MetricTable = {
     "training_epoch": ("epoch", "The current epoch, counted from 0 (Team only)."),
     "training_loss": ("loss", "The latest loss on the global batch (Team only)."),
     "training_members": ("members", "Processes in the team, including joining ones (Team only)."),
-    "training_speedup_ratio": ("speedup", "Speed as a multiple of the fastest member's alone (Team only)."),
+    "training_speedup_ratio": ("speedup", "Upper estimate of a team's speedup over its fastest member."),
     "training_checkpoint_failing": ("checkpoint_failing", "1 if a member cannot write checkpoints, else 0."),
 }
 LOGGED_METRICS: MetricTable = {

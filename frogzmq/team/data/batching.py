@@ -131,17 +131,23 @@ class Batcher:
         return int(self.costs[self.source.indices(epoch, spans)].sum()) / self.mean_cost
 
     # ---------------------------------------------------------------------------------- micro-batches
-    def micro_batches(self, epoch: int, spans: Spans) -> list[Spans]:
-        """Cut a member's samples into micro-batches."""
-        size = self.micro_batch_size
+    def micro_batches(self, epoch: int, spans: Spans, max_size: int = 0) -> list[Spans]:
+        """Cut a member's samples into micro-batches. Unless they are whole, ``max_size`` sets their size.
+
+        With several members, the largest comes last, because only its backward pass overlaps the exchange.
+        """
+        size = max_size or self.micro_batch_size
         if self.is_whole:
             return self._whole_batches(epoch, spans)
-        if self.costs is None or self.members == 1:  # a lone member keeps the batches of a single process
+        if self.members == 1:  # a lone member keeps the batches of a single process
             return schedule.split(spans, size)
+        if self.costs is None:
+            remainder = schedule.first(spans, schedule.count(spans) % size)
+            return schedule.split(remainder, size) + schedule.split(schedule.without(spans, remainder), size)
         # Samples of similar length share a micro-batch, so that it needs little padding.
         by_cost = np.argsort(-self.costs[self.source.indices(epoch, spans)], kind="stable")
         positions = np.array(schedule.positions(spans))[by_cost].tolist()
-        groups = (positions[start : start + size] for start in range(0, len(positions), size))
+        groups = (positions[start : start + size] for start in reversed(range(0, len(positions), size)))
         return [schedule.union((position, position + 1) for position in group) for group in groups]
 
     def first_batch(self, epoch: int, spans: Spans) -> Spans:

@@ -29,6 +29,7 @@ class BatchFeed:
     Attributes:
         batcher: Forms the micro-batches. The loop replaces it when the membership changes.
         parts: The samples of each of this member's micro-batches in the current step.
+        max_size: The most samples in a micro-batch, unless micro-batches are whole.
     """
 
     def __init__(self, loader: ScreenedLoader, batcher: Batcher, seed: Callable[..., None]) -> None:
@@ -40,17 +41,25 @@ class BatchFeed:
         self._loads_steps = False  # ``load_step`` has been called, and so will be in later steps
         self.batcher = batcher
         self.parts: list[Spans] = []
+        self.max_size = batcher.micro_batch_size
 
     def start(self, batch: LocalBatch, upcoming: Iterator[LocalBatch]) -> None:
         """Begin a step. ``upcoming`` forecasts the following ones."""
         self._current = batch
         self._loaded = {}
-        self.parts = self.batcher.micro_batches(batch.epoch, batch.spans)
+        self.parts = self.batcher.micro_batches(batch.epoch, batch.spans, self.max_size)
         self._forecast = (load for later in upcoming for load in self._loads(later))
 
     def add_parts(self, spans: Spans) -> None:
         """Append micro-batches with these samples to the current step."""
-        self.parts += self.batcher.micro_batches(self._current.epoch, spans)
+        self.parts += self.batcher.micro_batches(self._current.epoch, spans, self.max_size)
+
+    def shrink(self, max_size: int) -> None:
+        """Cut the current step, and all later ones, into micro-batches of at most this size."""
+        self.max_size = max_size
+        spans = schedule.union(chain(*self.parts))
+        self.parts.clear()
+        self.add_parts(spans)
 
     def drop_parts(self, start: int) -> Spans:
         """Remove the micro-batches from the index ``start`` on, and return the samples that remain."""
@@ -59,7 +68,7 @@ class BatchFeed:
 
     def _loads(self, batch: LocalBatch) -> list[Batch]:
         """Return the loader's batches for a step, in the order of loading."""
-        parts = self.batcher.micro_batches(batch.epoch, batch.spans)
+        parts = self.batcher.micro_batches(batch.epoch, batch.spans, self.max_size)
         if self._loads_steps and parts:
             parts += self._parts_of_others(batch)
         return [(batch.epoch, self.batcher.padded(part)) for part in parts]

@@ -5,13 +5,12 @@ and overwrites the local gradients. Here the buckets depend only on the paramete
 local gradient until the step has a result, so that the exchange can be repeated in another view.
 
 The total weight is unknown until all members have reported. Each member therefore divides its weight by an
-estimate that all of them share, and the sum is corrected afterward. With weights by samples it is exact.
+estimate that all of them share, and corrects the sum on its device. With weights by samples it is exact.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -25,20 +24,18 @@ from frogzmq.backend.buffers import dtype_name
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.handles import OpHandle
 from frogzmq.client.segments import Series
-from frogzmq.errors import ConfigError, FrogError
+from frogzmq.errors import FrogError
 from frogzmq.team.gather import ReportGatherer
+from frogzmq.team.gradients.filling import BucketFiller, FiniteSums
 from frogzmq.team.gradients.replica import Replica
+from frogzmq.team.protocol.encodings import BFLOAT16_BITS
 from frogzmq.tensors.conversion import Bytes, as_bytes
-from frogzmq.tensors.packing import Pair, host_copies, pack, unpack
-from frogzmq.tensors.staging import HostTransfer, ProducerStreams
+from frogzmq.tensors.packing import host_copies, unpack
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.team import StepReport
 
 # If the estimate of the total weight is off by more than this factor, float16 buckets are sent again.
 FLOAT16_ESTIMATE_TOLERANCE = 4.0
-# The backward pass waits if more buckets than this are being copied from an accelerator. That bounds the
-# pinned memory, and the device stays busy with the kernels of the later buckets.
-MAX_BUCKETS_IN_TRANSFER = 2
 
 Buckets = dict[tuple[str, ...], Tensor]  # flat real tensors, by the names of their parameters
 
@@ -50,39 +47,45 @@ class Quantizer:
         self._bits = bits
         self._all_reduces: dict[tuple[str, ...], SiteAllReduce] = {}
 
-    def all_reduce(self, group: GroupHandle, buckets: Buckets) -> None:
+    def all_reduce(self, group: GroupHandle, buckets: Buckets, scale: float) -> None:
+        """Sum the buckets times ``scale``. The errors of all steps then have the same unit."""
         self._all_reduces = {
             names: self._all_reduces.get(names) or SiteAllReduce(len(flat), self._bits)
             for names, flat in buckets.items()
         }
         sites = summing_sites(group)
         for flat, all_reduce in zip(buckets.values(), self._all_reduces.values(), strict=True):
-            all_reduce.run(group, sites, flat)
+            all_reduce.run(group, sites, flat if scale == 1 else flat.mul_(scale))
 
 
-class _PendingBucket(NamedTuple):
-    """A bucket that has not been sent, with the gradients that are on their way from an accelerator."""
+class Encoding(NamedTuple):
+    """How gradients are sent. The default is exact."""
 
-    flat: Tensor
-    transfers: list[tuple[HostTransfer, list[Tensor]]]  # one per device, with its views of the bucket
+    float32_as: torch.dtype = torch.float32
+    quantizer: Quantizer | None = None
+
+    @classmethod
+    def with_bits(cls, bits: int | None) -> Encoding:
+        if bits == BFLOAT16_BITS:
+            return cls(float32_as=torch.bfloat16)
+        return cls(quantizer=Quantizer(bits)) if bits else cls()
 
 
 class Exchanged(NamedTuple):
-    gradients: dict[str, Tensor]
+    """The team's gradient is ``gradients`` times ``scale``. None stands for this member's own ``.grad``."""
+
+    gradients: dict[str, Tensor] | None
+    scale: float
     buffers: dict[str, Tensor]
     reports: list[StepReport]  # in rank order
     weight: float  # of the finite gradients
-
-
-def _is_finite(tensor: Tensor) -> bool:
-    # A sum is much faster than `isfinite`, and overflows only for values that would ruin a model.
-    return math.isfinite(tensor.sum(dtype=torch.float32 if tensor.dtype == torch.float16 else None).item())
 
 
 class GradientExchange:
     """One attempt at a step's exchange in one group.
 
     Args:
+        encoding: How gradients are sent if the group has other members.
         shares: Each rank's number of samples.
         unit: The weight that this member's ``.grad`` stands for; 0 if it contributes nothing.
         estimate: The estimate of the total weight.
@@ -93,7 +96,7 @@ class GradientExchange:
         self,
         replica: Replica,
         group: GroupHandle,
-        quantizer: Quantizer | None,
+        encoding: Encoding,
         shares: Sequence[int],
         unit: float,
         estimate: float,
@@ -102,165 +105,190 @@ class GradientExchange:
         replica.refresh()
         self._replica = replica
         self._group = group
-        self._quantizer = quantizer if group.size > 1 else None
+        self._encoding = encoding if group.size > 1 else Encoding()
         self._shares = shares
         self._unit = unit
         self._estimate = estimate
         self._excludes_non_finite = excludes_non_finite
-        self._factor = unit / estimate
-        self._ops: list[OpHandle | Series] = []
+        self._ops = _Operations(group, sums_buckets=group.size > 1 and encoding.quantizer is None)
+        self._filler = BucketFiller(unit / estimate, self._ops.send, checks=excludes_non_finite)
         self._buckets: Buckets = {}
         self._gradients: dict[str, Tensor] = {}  # views of the buckets
-        self._pending: deque[_PendingBucket] = deque()
-        self._ready: set[str] = set()
-        self._streams = ProducerStreams()
-        self._is_finite = True
+        self._ready = replica.unused()  # no bucket waits for these
+        self._sent_as_zero: set[str] = set()
         self._must_resend = False
-        self._error: FrogError | None = None
+        self._sums: FiniteSums | None = None  # of the complete local gradients
 
     def on_gradient(self, name: str) -> None:
         """Send the buckets that are complete, in order. The last one and any error wait for ``finish``."""
+        replica = self._replica
+        if self._must_resend or not replica.allows_overlap:
+            return
+        if name in self._gradients and name not in self._sent_as_zero:
+            # A layer that is used in several reentrant checkpoints adds to its gradient after it was sent.
+            self._must_resend = True
+            replica.allows_overlap = False
+            return
         self._ready.add(name)
-        self._streams.add(self._replica.parameters[name])
-        # A layer that is used in several reentrant checkpoints adds to its gradient after it was sent.
-        self._must_resend |= name in self._gradients
-        buckets = self._replica.buckets
+        self._filler.streams.add(replica.parameters[name])
+        buckets = replica.buckets
         while len(self._buckets) < len(buckets) - 1 and self._ready.issuperset(buckets[len(self._buckets)]):
             self._fill_next_bucket()
-        if self._pending:
-            self.send_copied_buckets(MAX_BUCKETS_IN_TRANSFER)
+        self._filler.advance()
 
-    def send_copied_buckets(self, max_pending: int = 0) -> None:
-        """Send the buckets that are on the host, in order. Wait until at most ``max_pending`` remain."""
-        while self._pending:
-            flat, transfers = self._pending[0]
-            if len(self._pending) <= max_pending and not all(transfer.is_done() for transfer, _ in transfers):
-                return
-            self._pending.popleft()
-            for transfer, targets in transfers:
-                for gradient, target in zip(unpack(transfer.wait(), targets), targets, strict=True):
-                    torch.mul(gradient, self._factor, out=target)
-            self._send(flat)
+    def flush(self) -> float:
+        """Send the buckets that are being copied. Return by how long all buckets delayed the computation."""
+        self._filler.advance(0)
+        return self._filler.delay_s
 
-    def finish(self, gatherer: ReportGatherer, fields: dict[str, Any]) -> Exchanged:
-        """Send the remaining buckets and a ``StepReport`` with these fields, and wait for the result."""
+    def start_check(self) -> FiniteSums:
+        """Queue the kernels that check the complete local gradients, unless that has been done."""
+        if self._sums is None:
+            names = self._replica.trainable if self._excludes_non_finite else []
+            self._sums = FiniteSums(self._replica.gradients(names).values())
+        return self._sums
+
+    def discard(self) -> None:
+        """Declare the buckets so far invalid. The other members are summing them, so all will send again."""
+        self.flush()
+        self._filler.delay_s = 0.0  # the timer starts again
+        self._must_resend = True
+
+    def finish(
+        self, gatherer: ReportGatherer, fields: dict[str, Any], unit: float, is_alone: bool
+    ) -> Exchanged:
+        """Send the remaining buckets and a ``StepReport`` with these fields, and wait for the result.
+
+        ``unit`` differs from the initial one if a backward pass has failed since. ``is_alone`` says that no
+        other member needs the result, so that the gradients can stay where they are.
+        """
         replica = self._replica
-        if self._unit and not fields["weight"]:  # the backward pass failed after the exchange had begun
-            self._unit = self._factor = 0.0
-            self._must_resend = True
-        self._send_remaining_buckets()
+        own = replica.gradients(replica.trainable)
+        self._must_resend |= unit != self._unit or not self._sent_as_zero.isdisjoint(own)
+        replica.note_used(own)
+        stays_local = is_alone and bool(unit and own) and self.start_check().are_finite()
+        if not stays_local:
+            self._send_remaining_buckets()
         root = self._shares.index(max(self._shares))
-        buffers = share_buffers(self._group, replica.buffers(), root, self._post)
-        self._raise_if_failed()
-        reports = gatherer.gather(self._report(fields))
-        self._wait()
+        buffers = share_buffers(self._group, replica.buffers(), root, self._ops.post)
+        self._ops.raise_if_failed()
+        reports = gatherer.gather(self._report(fields, own, unit))
+        self._ops.wait()
+        buffers = self._intact_buffers(buffers, root, reports)
         contributors = [report for report in reports if report.weight and report.finite]
         weight = math.fsum(report.weight for report in contributors)
-        if weight and self._needs_second_exchange(reports, weight):
-            self._estimate = weight
-            self._factor = self._unit / weight if reports[self._group.rank].finite else 0.0
-            self._buckets = {}
+        if not weight:
+            return Exchanged({}, 1.0, buffers, reports, weight)
+        if stays_local:
+            return Exchanged(None, unit / weight, buffers, reports, weight)
+        scale = self._complete_sum(reports, unit, weight)
+        used = 0
+        for report in contributors:
+            used |= int(report.used, 16)
+        gradients = {name: self._gradients[name] for n, name in enumerate(replica.trainable) if used >> n & 1}
+        return Exchanged(gradients, scale, buffers, reports, weight)
+
+    def _complete_sum(self, reports: list[StepReport], unit: float, weight: float) -> float:
+        """Leave the sum over the members in the buckets, and return the factor that makes it the mean."""
+        scale = self._estimate / weight
+        if self._needs_second_exchange(reports, scale):
+            factor = unit / weight if reports[self._group.rank].finite else 0.0
+            self._filler = BucketFiller(factor, self._ops.send, checks=False)
+            self._buckets, self._gradients = {}, {}
             self._send_remaining_buckets()
+            self._ops.wait()
+            scale = 1.0
+        if (quantizer := self._encoding.quantizer) is None:
+            return scale
+        quantizer.all_reduce(self._group, self._buckets, scale)
+        return 1.0
+
+    def _intact_buffers(
+        self, buffers: dict[str, Tensor], root: int, reports: list[StepReport]
+    ) -> dict[str, Tensor]:
         # The forward pass of a skipped or non-finite batch may have put NaN into that member's buffers.
         intact = [
             rank for rank, sent in enumerate(reports) if sent.weight and sent.finite and not sent.skipped
         ]
         if root not in intact:
             root = max(intact, key=self._shares.__getitem__, default=0)
-            own = replica.buffers() if intact else replica.saved_buffers
-            buffers = share_buffers(self._group, own, root, self._post)
-        self._wait()
-        if not self._excludes_non_finite:
-            buffers = self._keep_finite(buffers)
-        if weight and weight != self._estimate:
-            for flat in self._buckets.values():
-                flat.mul_(self._estimate / weight)
-        if weight and self._quantizer is not None:
-            self._quantizer.all_reduce(self._group, self._buckets)
-        used = 0
-        for report in contributors:
-            used |= int(report.used, 16)
-        gradients = {name: self._gradients[name] for n, name in enumerate(replica.trainable) if used >> n & 1}
-        return Exchanged(gradients, buffers, reports, weight)
+            own = self._replica.buffers() if intact else self._replica.saved_buffers
+            buffers = share_buffers(self._group, own, root, self._ops.post)
+            self._ops.wait()
+        return buffers if self._excludes_non_finite else self._keep_finite(buffers)
 
     def _keep_finite(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
         # A scaler skips a step that overflowed, but would not undo its batch normalization statistics.
         suspects = [
             name
             for name, buffer in buffers.items()
-            if buffer.is_floating_point() and not _is_finite(buffer.float())
+            if buffer.is_floating_point() and not math.isfinite(buffer.float().sum())
         ]
         saved = host_copies(self._replica.saved_buffers) if suspects else {}
         return saved if any(became_non_finite(buffers[name], saved[name]) for name in suspects) else buffers
 
-    def _report(self, fields: dict[str, Any]) -> StepReport:
-        gradients = [self._replica.parameters[name].grad for name in self._replica.trainable]
-        used = sum(1 << index for index, gradient in enumerate(gradients) if gradient is not None)
-        is_finite = self._is_finite
-        if not is_finite and self._factor > 1:  # the factor itself may have caused an overflow
-            is_finite = all(gradient is None or bool(gradient.isfinite().all()) for gradient in gradients)
-            self._must_resend = True
-        return StepReport(**fields, used=f"{used:x}", finite=is_finite, resend=self._must_resend)
+    def _report(self, fields: dict[str, Any], own: dict[str, Tensor], unit: float) -> StepReport:
+        used = sum(1 << index for index, name in enumerate(self._replica.trainable) if name in own)
+        # The gradients can be finite although the buckets are not, because the factor can cause an overflow.
+        resend = self._must_resend or not self._filler.sums.are_finite()
+        is_finite = not (resend and unit) or self.start_check().are_finite()
+        return StepReport(**fields, used=f"{used:x}", finite=is_finite, resend=resend)
 
-    def _needs_second_exchange(self, reports: list[StepReport], weight: float) -> bool:
-        if any(report.resend or not report.finite for report in reports):
+    def _needs_second_exchange(self, reports: list[StepReport], scale: float) -> bool:
+        if any(report.resend for report in reports):
             return True
-        is_off = not 1 / FLOAT16_ESTIMATE_TOLERANCE <= weight / self._estimate <= FLOAT16_ESTIMATE_TOLERANCE
+        is_off = not 1 / FLOAT16_ESTIMATE_TOLERANCE <= scale <= FLOAT16_ESTIMATE_TOLERANCE
         return is_off and any(flat.dtype == torch.float16 for flat in self._buckets.values())
 
     def _send_remaining_buckets(self) -> None:
         while len(self._buckets) < len(self._replica.buckets):
             self._fill_next_bucket()
-        self.send_copied_buckets()
+        self.flush()
 
     def _fill_next_bucket(self) -> None:
         """Copy a bucket's gradients to the host. It is sent once it and all earlier buckets are there."""
-        names = self._replica.buckets[len(self._buckets)]
-        parameters = [self._replica.parameters[name] for name in names]
-        sizes = [parameter.numel() for parameter in parameters]
-        flat = self._replica.bucket_memory.empty(len(self._buckets), sum(sizes), parameters[0].dtype)
-        by_device: dict[torch.device, list[Pair]] = {}
-        for name, parameter, part in zip(names, parameters, flat.split_with_sizes(sizes), strict=True):
-            target = self._gradients[name] = part.view(parameter.shape)
-            gradient = parameter.grad
-            if gradient is not None and gradient.is_sparse:
-                raise ConfigError(
-                    f"{name} has a sparse gradient, which a Team cannot average. Use sparse=False."
-                )
-            if gradient is None or not self._factor:
-                target.zero_()
-            elif gradient.is_cpu:
-                torch.mul(gradient.detach(), self._factor, out=target)
-            else:
-                by_device.setdefault(gradient.device, []).append((target, gradient))
-        transfers = [self._start_transfer(device, pairs) for device, pairs in by_device.items()]
-        self._buckets[tuple(names)] = real = torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
-        self._pending.append(_PendingBucket(real, transfers))
-        self.send_copied_buckets(MAX_BUCKETS_IN_TRANSFER)
+        replica, index = self._replica, len(self._buckets)
+        names = replica.buckets[index]
+        self._sent_as_zero.update(set(names) - replica.gradients(names).keys())
+        parameters = [replica.parameters[name] for name in names]
+        dtype = self._encoding.float32_as if parameters[0].dtype == torch.float32 else parameters[0].dtype
+        flat = replica.bucket_memory.empty(index, sum(weight.numel() for weight in parameters), dtype)
+        self._filler.fill(flat, parameters)
+        self._buckets[tuple(names)] = _as_real(flat)
+        self._gradients.update(zip(names, unpack(flat, parameters), strict=True))
 
-    def _start_transfer(self, device: torch.device, pairs: list[Pair]) -> tuple[HostTransfer, list[Tensor]]:
-        self._streams.join(device)
-        return HostTransfer(pack([gradient for _, gradient in pairs])), [target for target, _ in pairs]
 
-    def _send(self, flat: Tensor) -> None:
-        if self._excludes_non_finite and self._factor:
-            self._is_finite &= _is_finite(flat)
-        if self._group.size > 1 and self._quantizer is None:
+def _as_real(flat: Tensor) -> Tensor:
+    return torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
+
+
+class _Operations:
+    """The collectives of an exchange. An error is kept until the backward pass has ended."""
+
+    def __init__(self, group: GroupHandle, *, sums_buckets: bool) -> None:
+        self._group = group
+        self._sums_buckets = sums_buckets
+        self._ops: list[OpHandle | Series] = []
+        self._error: FrogError | None = None
+
+    def send(self, bucket: Tensor) -> None:
+        if self._sums_buckets:
+            flat = _as_real(bucket)
             descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, dtype_name(flat), (flat.numel(),))
-            self._post(descriptor, as_bytes(flat), [as_bytes(flat)])
+            self.post(descriptor, as_bytes(flat), [as_bytes(flat)])
 
-    def _post(self, descriptor: Descriptor, data: Bytes | None, outputs: list[Bytes]) -> None:
+    def post(self, descriptor: Descriptor, data: Bytes | None, outputs: list[Bytes]) -> None:
         try:
             if self._error is None:
                 self._ops.append(self._group.post(descriptor, data, outputs))
         except FrogError as error:
             self._error = error
 
-    def _raise_if_failed(self) -> None:
+    def raise_if_failed(self) -> None:
         if self._error is not None:
             raise self._error
 
-    def _wait(self) -> None:
+    def wait(self) -> None:
         while self._ops:
             self._ops.pop(0).wait()
-        self._raise_if_failed()
+        self.raise_if_failed()

@@ -9,6 +9,7 @@ exchange, and then replays the step without any batch.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -21,22 +22,23 @@ from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.drift import Probe, diverged_ranks
-from frogzmq.team.gradients.exchange import GradientExchange, Quantizer
+from frogzmq.team.gradients.exchange import Encoding, GradientExchange
 from frogzmq.team.gradients.messages import StepLogger
 from frogzmq.team.gradients.replica import ACCUMULATION_ADVICE, Replica
 from frogzmq.team.gradients.selection import SampleSelector
 from frogzmq.team.gradients.timing import StepTimer
-from frogzmq.team.gradients.view import StepResult, ViewSteps
+from frogzmq.team.gradients.view import StepResult, ViewSteps, has_gradients
 from frogzmq.team.loop import LoopPlan, TrainingLoop
 from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import monitor
 from frogzmq.team.protocol import events
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
 from frogzmq.team.protocol.samples import LIKELY_CAUSES, NOT_COMPARED, digests_differ
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.schedule import Spans, count
-from frogzmq.team.state.content import Content
+from frogzmq.team.state.content import Content, LocalResult
 from frogzmq.team.totals import add_totals
 from frogzmq.tensors.handoff import Handoff
 from frogzmq.wire.messages.heartbeats import StopRequest
@@ -50,15 +52,19 @@ class GradientLoop(TrainingLoop):
 
     def __init__(self, plan: LoopPlan, bits: int | None, use_script_settings: bool) -> None:
         super().__init__(plan)
-        self._replica = Replica(plan.state, use_script_settings, quantized=bool(bits))
-        self._quantizer = Quantizer(bits) if bits else None
-        trainable = (weight for weight in self._model.parameters() if weight.requires_grad)
-        self._bits = bits or 8 * max((weight.element_size() for weight in trainable), default=4)
+        self._encoding = Encoding.with_bits(bits)
+        self._replica = Replica(plan.state, use_script_settings, quantized=bool(self._encoding.quantizer))
+        trainable = [weight for weight in self._model.parameters() if weight.requires_grad]
+        self._gradient_size = GradientSize(
+            sum(weight.numel() for weight in trainable),
+            bits or 8 * max((weight.element_size() for weight in trainable), default=4),
+        )
         self._began = Position()  # the position before the current step
         self._view_steps: ViewSteps | None = None
         self._exchange: GradientExchange | None = None
         self._held: Spans = []  # the samples that this member is responsible for in the current step
         self._has_placeholder = False
+        self._began_alone = False  # the current step
         self._is_discarded = False  # the current iteration, because the state will be replaced
         self._has_taken_over = False  # samples of an overdue member, in the current step
         self._step_without_idle: int | None = None
@@ -168,7 +174,7 @@ class GradientLoop(TrainingLoop):
         steps = self._view_steps
         if steps is None or steps.view is not view:
             steps = self._view_steps = ViewSteps(
-                view, group, self.plan.batcher, self.member.suffices, self._bits
+                view, group, self.plan.batcher, self.member.suffices, self._gradient_size
             )
             self.feed.batcher = steps.batcher
             self._logger.log_division(steps)
@@ -194,6 +200,7 @@ class GradientLoop(TrainingLoop):
         self._seed("member", position.step, steps.view.rank)
         share = steps.assigned[steps.view.rank]
         batch = self._selector.for_step(position, steps.assigned, steps.view.rank)
+        self._began_alone = self.member.is_alone()
         self._held = share or batch.spans
         self._has_placeholder = not schedule.intersection(share, batch.spans)
         upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
@@ -219,6 +226,13 @@ class GradientLoop(TrainingLoop):
         if self._awaits_backward and self.member.is_overdue:
             self._held = self.loaded = self.feed.drop_parts(computed)
 
+    def _discard_gradient(self) -> None:
+        if self._exchange is not None:
+            self._exchange.discard()
+        super()._discard_gradient()
+        self._restore_buffers()
+        self._timer.restart_step(self.feed.max_size)
+
     def _take_over(self, spans: Spans) -> events.SamplesAdded:
         """Continue the step with samples of an overdue member."""
         usable = self._loader.usable(self.epoch, spans)
@@ -240,7 +254,7 @@ class GradientLoop(TrainingLoop):
 
     def _on_gradient(self, name: str) -> None:
         super()._on_gradient(name)
-        if self._held and self._is_final_pass:
+        if self._held and self._is_final_pass and not self._began_alone:
             self._start_exchange(skipped=False).on_gradient(name)
 
     def _after_optimizer_step(self, *_: object) -> None:
@@ -268,8 +282,10 @@ class GradientLoop(TrainingLoop):
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
         if self._held and not self._has_taken_over:
-            if self._exchange is not None:
-                self._exchange.send_copied_buckets()  # the device may still be computing the later ones
+            if self._began_alone:
+                self._start_exchange(skipped=False).start_check()
+            elif self._exchange is not None:
+                self._timer.exclude(self._exchange.flush())  # the device may still compute later buckets
             self._replica.synchronize()  # to time the device's work
             batcher = self.feed.batcher
             # As in the plans, a whole micro-batch counts as a full one. A batch sampler's vary in size.
@@ -286,17 +302,17 @@ class GradientLoop(TrainingLoop):
         elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
             self._diverged = True
         if result is not None:
-            prepare = partial(self._prepare_for_scaler, bool(result["gradients"]))
+            prepare = partial(self._prepare_for_scaler, has_gradients(result))
             self._loss_scaling.prepare_result(prepare, has_loss=bool(self._accumulator.passes))
         if self._diverged:
             self._diverged = False
             self.member.notify(events.StateDiverged())
         self._seed("team", self.position.step)
 
-    def _prepare_for_scaler(self, has_gradients: bool, scale: float) -> None:
-        if not has_gradients:
+    def _prepare_for_scaler(self, result_has_gradients: bool, scale: float) -> None:
+        if not result_has_gradients:
             self._replica.fill_gradients_with_nan()  # a scaler needs gradients, and skips the step for these
-        elif scale != 1:
+        else:
             scale_gradients(self._model, scale)
 
     # --------------------------------------------------------------------------------------- the result
@@ -327,8 +343,9 @@ class GradientLoop(TrainingLoop):
         self._metrics.pending = {}
         if content is None:
             return None
+        arrived_at = time.perf_counter()
         result = cast(StepResult, content.value)
-        self._replica.apply(result["gradients"], result["buffers"])
+        self._replica.apply(result["gradients"], result["scale"], result["buffers"])
         self.counted = result["counted"]
         self.skipped = result["skipped"]
         self.loss = result["loss"]
@@ -337,6 +354,7 @@ class GradientLoop(TrainingLoop):
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))
         self._report_progress(result)
+        self._timer.add_overhead(time.perf_counter() - arrived_at)
         return result
 
     def _report_performance(self) -> None:
@@ -364,20 +382,24 @@ class GradientLoop(TrainingLoop):
             return share
         return schedule.without(schedule.intersection(share, self.loaded), self._accumulator.skipped)
 
+    def _unit(self, skipped: bool) -> float:
+        """Return the weight that this member's gradients stand for."""
+        if not (self._contributed(skipped) and self._accumulator.weight):
+            return 0.0
+        return self._accumulator.unit / self._loss_scaling.unshared_scale()
+
     def _start_exchange(self, skipped: bool) -> GradientExchange:
         steps = self._view_steps
         assert steps is not None
         if self._exchange is None:
             shares = [count(spans) for spans in steps.assigned]
-            unit = self._accumulator.unit if self._contributed(skipped) and self._accumulator.weight else 0.0
-            unit /= self._loss_scaling.unshared_scale()
             estimate = max(sum(shares), 1) * steps.weight_per_sample
             self._exchange = GradientExchange(
                 self._replica,
                 steps.group,
-                self._quantizer,
+                self._encoding,
                 shares,
-                unit,
+                self._unit(skipped),
                 estimate,
                 self._loss_scaling.shared is None,
             )
@@ -408,10 +430,13 @@ class GradientLoop(TrainingLoop):
             "probe": probe.values,
             "step_s": self._timer.step_s,
             "waited_s": self._timer.waited_s,
+            "overhead_s": self._timer.overhead_s,
             "uplink": self.member.uplink,
             "may_follow": self.member.may_follow,
         }
-        exchanged = self._start_exchange(skipped).finish(steps.gatherers[has_probe], fields)
+        exchanged = self._start_exchange(skipped).finish(
+            steps.gatherers[has_probe], fields, self._unit(skipped), self.member.is_alone()
+        )
         if not self.source.length:
             if not self._labels_agree(steps, exchanged.reports):
                 return None  # the members that differ leave, as after a failure
@@ -432,7 +457,7 @@ class GradientLoop(TrainingLoop):
             work = [steps.batcher.cost(position.epoch, spans) for spans in steps.assigned]
             steps.speedup.record(work, exchanged.reports)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
-        return Content(after, result)
+        return LocalResult(after, result) if exchanged.gradients is None else Content(after, result)
 
     def _labels_agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
         """Return whether all members have the leader's stream. Raise ``Mismatch`` if this one has another."""
@@ -479,7 +504,7 @@ class GradientLoop(TrainingLoop):
         )
         loss = result["loss"]
         self._step_metrics = metrics = dict(result["metrics"])
-        if loss is not None and result["gradients"]:
+        if loss is not None and has_gradients(result):
             metrics["loss"] = loss
         elif loss is not None and result["skipped"]:
             metrics = metrics | {"loss": loss}  # only monitors get this NaN, or the run would look healthy

@@ -13,7 +13,7 @@ from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
 from frogzmq.team.protocol.events import LISTED_MEMBERS, LogFunction
 from frogzmq.team.schedule import Spans
-from frogzmq.text import list_some
+from frogzmq.text import format_duration, list_some
 from frogzmq.wire.team import StepReport
 
 # Local batch sizes are logged at most this often, and only if one changed by this fraction of the batch.
@@ -29,16 +29,17 @@ SPEEDUP_MIN_CHANGE = 0.2
 LISTED_SHARES = 8
 
 
-def _slowdown_advice(speedup: Speedup, names: list[str]) -> str:
+def _slowdown_advice(speedup: Speedup, steps: ViewSteps) -> str:
+    names = steps.names
     exchange = option("exchange=")
     if speedup.bottleneck is not None:
         return (
             f"The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, stop that "
             f"member, or pass {exchange} to use DiLoCo."
         )
-    remedy = (
-        f"Accumulate more batches per step, or pass {exchange} to quantize the gradients or to use DiLoCo."
-    )
+    remedy = f"Accumulate more batches per step, or pass {exchange} to use DiLoCo."
+    for name, saved_s in steps.gradient.savings(speedup.network_s).items():
+        remedy += f" The lossy {option(name)} would save about {format_duration(saved_s)} per step."
     if len(speedup.idle) == len(names) - 1:
         idle = list_some([names[rank] for rank in speedup.idle], LISTED_MEMBERS)
         return f"There is no work for {idle}, but the gradients still cross the network. {remedy}"
@@ -105,9 +106,9 @@ class StepLogger:
                 "this loop computes a batch on every member. Stop that member, or use a larger global batch.",
             )
         if (speedup := steps.speedup.estimate) is not None:
-            self._log_speedup(speedup, steps.names)
+            self._log_speedup(speedup, steps)
 
-    def _log_speedup(self, speedup: Speedup, names: list[str]) -> None:
+    def _log_speedup(self, speedup: Speedup, steps: ViewSteps) -> None:
         now = time.monotonic()
         logged = self._logged_speedup
         has_changed = (
@@ -119,11 +120,11 @@ class StepLogger:
         self._logged_speedup = speedup.factor
         self._speedup_due_at = now + SPEEDUP_INTERVAL_S
         text = (
-            f"The team is {speedup.factor:.2f} times as fast as its fastest member, "
-            f"{names[speedup.fastest]}, would be alone."
+            f"The team is at most {speedup.factor:.2f} times as fast as its fastest member, "
+            f"{steps.names[speedup.fastest]}, would be alone."
         )
         if needs_advice:
-            self._log_once("slowdown", f"{text} {_slowdown_advice(speedup, names)}")
+            self._log_once("slowdown", f"{text} {_slowdown_advice(speedup, steps)}")
         else:
             self._log(text, routine=True)
 

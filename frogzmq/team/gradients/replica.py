@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor
 from frogzmq.algorithms.quantized_layers import is_quantized
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import ConfigError
+from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, SharedState
@@ -38,6 +40,7 @@ class Replica:
     Attributes:
         trainable: The names of the parameters that require gradients.
         buckets: The names of the parameters that are reduced together, in the order of reduction.
+        allows_overlap: Whether buckets are sent during the backward pass. False once that was in vain.
     """
 
     def __init__(self, state: SharedState, use_script_settings: bool, *, quantized: bool = False) -> None:
@@ -52,6 +55,8 @@ class Replica:
         self.trainable: list[str] = []
         self.buckets: list[list[str]] = []
         self.bucket_memory = BucketMemory()
+        self.allows_overlap = True
+        self._used: set[str] = set()  # the trainable parameters that have ever had a local gradient
         self._devices = {weight.device for weight in self.parameters.values() if not weight.is_cpu}
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
@@ -92,6 +97,7 @@ class Replica:
         if trainable == self.trainable:
             return
         self.trainable = trainable
+        self._used = set()
         self.buckets = []
         self.bucket_memory = BucketMemory()
         total_bytes = sum(self.parameters[name].nbytes for name in trainable)
@@ -106,6 +112,27 @@ class Replica:
                 self.buckets.append(bucket)
             bucket.append(name)
             open_buckets[parameter.dtype] = bucket, size + parameter.nbytes
+
+    def gradients(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Return the local gradients of those among these parameters that have one."""
+        found = {name: gradient for name in names if (gradient := self.parameters[name].grad) is not None}
+        for name, gradient in found.items():
+            if gradient.is_sparse:
+                raise ConfigError(
+                    f"{name} has a sparse gradient, which a Team cannot average. Use sparse=False."
+                )
+        return found
+
+    def note_used(self, names: Iterable[str]) -> None:
+        self._used.update(names)
+
+    def unused(self) -> set[str]:
+        """Return the trainable parameters that are expected to get no gradient, such as BERT's pooler."""
+        if not self._used:
+            return set()
+        return {
+            name for name in self.trainable if name not in self._used and self.parameters[name].grad is None
+        }
 
     def reject_leftover_gradients(self) -> None:
         """Watch one parameter for a gradient from the previous step, which a joining member would lack."""
@@ -133,19 +160,23 @@ class Replica:
         for device in self._devices:
             accelerator_of(device).synchronize()
 
-    def apply(self, gradients: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
+    def apply(self, gradients: dict[str, Tensor] | None, scale: float, buffers: dict[str, Tensor]) -> None:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
         self._has_result = True
         self._remove_nan_guards()
+        used = set(self.trainable if gradients is None else gradients)
         pairs = []
         for name, parameter in self.parameters.items():
-            if name not in gradients:
+            if name not in used:
                 parameter.grad = None
-                continue
-            if parameter.grad is None:
-                parameter.grad = torch.empty_like(parameter)
-            pairs.append((parameter.grad, gradients[name]))
-        copy_all(pairs)
+            elif gradients is not None:
+                if parameter.grad is None:
+                    parameter.grad = torch.empty_like(parameter)
+                pairs.append((parameter.grad, gradients[name]))
+        if gradients is None:
+            scale_gradients(self._model, scale)
+        else:
+            copy_all(pairs, scale)
         self.set_buffers(buffers)
 
     def set_buffers(self, values: dict[str, Tensor]) -> None:

@@ -17,17 +17,22 @@ SLOW_MEMBER_FACTOR = 1.5
 
 
 class Speedup(NamedTuple):
-    """An estimate of a team's speed as a multiple of that of its ``fastest`` rank.
+    """An upper estimate of a team's speed as a multiple of that of its ``fastest`` rank.
+
+    That rank's time alone is not measured. It is assumed to grow with the samples, which overstates it if a
+    share does not fill a GPU, or if other members and the peer compete for the CPU.
 
     Attributes:
         bottleneck: The rank that the others wait for most, or None if they wait for the network.
         idle: The ranks that had no work in the latest step.
+        network_s: The time that the latest step waited for the network.
     """
 
     factor: float
     fastest: int
     bottleneck: int | None
     idle: list[int]
+    network_s: float
 
 
 class SpeedupMeter:
@@ -48,13 +53,16 @@ class SpeedupMeter:
         self._steps += 1
         ranks = range(len(reports))
         fastest = max(ranks, key=lambda rank: reports[rank].speed)
-        own = reports[fastest]
+        # An idle member's own time passes while the others compute, so it cannot be added to theirs.
+        working = [rank for rank, cost in enumerate(previous) if cost]
+        basis = max(working, key=lambda rank: reports[rank].speed, default=fastest)
+        own = reports[basis]
         if len(reports) == 1 or self._steps <= WARM_UP_STEPS or not (own.step_s and own.speed):
             return
         last = min(ranks, key=lambda rank: reports[rank].waited_s)  # it has waited only for the network
-        others_s = sum(previous[rank] for rank in ranks if rank != fastest) / own.speed
+        others_s = sum(min(previous[rank] / own.speed, own.step_s) for rank in working if rank != basis)
         self._team_s = DECAY * self._team_s + own.step_s
-        self._alone_s = DECAY * self._alone_s + own.step_s - own.waited_s + others_s
+        self._alone_s = DECAY * self._alone_s + own.step_s - own.waited_s - own.overhead_s + others_s
         self._network_s = DECAY * self._network_s + reports[last].waited_s
         self._late_s = [DECAY * seconds for seconds in self._late_s]
         self._late_s[last] += own.waited_s - reports[last].waited_s
@@ -62,7 +70,8 @@ class SpeedupMeter:
             late_s = max(self._late_s)
             bottleneck = self._late_s.index(late_s) if late_s > self._network_s else None
             idle = [rank for rank in ranks if not work[rank]]
-            self.estimate = Speedup(max(self._alone_s, 0.0) / self._team_s, fastest, bottleneck, idle)
+            factor = max(self._alone_s, 0.0) / self._team_s
+            self.estimate = Speedup(factor, fastest, bottleneck, idle, reports[last].waited_s)
 
     @property
     def is_warm(self) -> bool:

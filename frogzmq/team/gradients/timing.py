@@ -29,6 +29,7 @@ class StepTimer:
         measurements: The number of steps in which its speed was measured.
         step_s: The time between the ends of its last two exchanges.
         waited_s: The duration of the last one.
+        overhead_s: The part of ``step_s`` outside the exchange that a single process would not need.
     """
 
     def __init__(self, context: TeamContext, streams: Sequence[WeightStream], micro_batch_size: int) -> None:
@@ -45,6 +46,8 @@ class StepTimer:
         self.measurements = 0
         self.step_s = 0.0
         self.waited_s = 0.0
+        self.overhead_s = 0.0
+        self._next_overhead_s = 0.0
 
     @property
     def speed(self) -> float:
@@ -65,6 +68,20 @@ class StepTimer:
     def start_step(self) -> None:
         self._started_at = time.perf_counter()
         self._stream_times_at_start = self._stream_times()
+
+    def restart_step(self, micro_batch_size: int) -> None:
+        """Record that the step's work so far was in vain, and begins again in smaller micro-batches."""
+        self.add_overhead(time.perf_counter() - self._started_at)
+        self._micro_batch_size = micro_batch_size
+        self.start_step()
+
+    def exclude(self, seconds: float) -> None:
+        """Record overhead that has interrupted the step's work."""
+        self.add_overhead(seconds)
+        self._started_at += seconds
+
+    def add_overhead(self, seconds: float) -> None:
+        self._next_overhead_s += seconds
 
     def _stream_times(self) -> tuple[float, float]:
         """Return the total time of the waits for weights, and that of their reads."""
@@ -102,3 +119,4 @@ class StepTimer:
         now = self._context.clock()
         self.step_s, self.waited_s = now - self._exchange_ended_at, now - self._exchange_started_at
         self._exchange_ended_at = now
+        self.overhead_s, self._next_overhead_s = self._next_overhead_s, 0.0

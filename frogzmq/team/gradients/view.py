@@ -14,6 +14,7 @@ from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.exchange import Exchanged
 from frogzmq.team.gradients.speedup import SpeedupMeter
 from frogzmq.team.gradients.timing import reported_paces
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import Choice, View
 from frogzmq.team.protocol.payoff import Payoff, Suffices, Timing
 from frogzmq.team.schedule import Spans
@@ -29,7 +30,8 @@ SEGMENTS_IN_FLIGHT = 4
 class StepResult(TypedDict):
     """Everything that a member needs to apply or replay a step. It is equal on all members."""
 
-    gradients: dict[str, Tensor]
+    gradients: dict[str, Tensor] | None  # None if a lone member has left them on its device
+    scale: float  # the factor that the gradients still need
     buffers: dict[str, Tensor]
     counted: dict[str, Spans]  # by member ID
     skipped: Spans
@@ -39,10 +41,14 @@ class StepResult(TypedDict):
     stop: int  # a StopRequest
 
 
+def has_gradients(result: StepResult) -> bool:
+    return result["gradients"] is None or bool(result["gradients"])
+
+
 class ViewSteps:
     """What the members of a view have learned from its steps. It is equal on all of them.
 
-    See ``Payoff`` for ``suffices`` and ``bits``.
+    See ``Payoff`` for ``suffices``.
 
     Attributes:
         assigned: Each rank's samples in the current step.
@@ -50,17 +56,18 @@ class ViewSteps:
     """
 
     def __init__(
-        self, view: View, group: GroupHandle, batcher: Batcher, suffices: Suffices, bits: int
+        self, view: View, group: GroupHandle, batcher: Batcher, suffices: Suffices, gradient: GradientSize
     ) -> None:
         self.view = view
         self.group = group
+        self.gradient = gradient
         group.segment_bytes = SEGMENT_BYTES
         group.max_segments_in_flight = SEGMENTS_IN_FLIGHT
         self.names = [str(member) for member in view.members]
         self.batcher = batcher.for_view(view)
         self.planner = self.batcher.planner(view)
         self.speedup = SpeedupMeter(len(view.members))
-        self.payoff = Payoff(view, self.batcher.typical_sizes(), suffices, bits)
+        self.payoff = Payoff(view, self.batcher.typical_sizes(), suffices, gradient)
         self.assigned: list[Spans] = []
         self.weight_per_sample = 1.0
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
@@ -87,6 +94,7 @@ class ViewSteps:
         self.planner.complete_step(reported_paces(reports))
         result = StepResult(
             gradients=exchanged.gradients,
+            scale=exchanged.scale,
             buffers=exchanged.buffers,
             counted=counted,
             skipped=schedule.union(skipped),

@@ -109,6 +109,12 @@ class MemberMachine:
         """Return whether these members may work while all others follow."""
         return self._rules.requirement.suffices(self.roster, members)
 
+    def is_alone(self) -> bool:
+        """Return whether no other member takes part in the current step, or may want to replay it."""
+        if self.view is None or len(self.view.members) > 1:
+            return False
+        return all(other.status.phase == TeamPhase.SPARE for other in self.roster.teammates(*PRESENT_PHASES))
+
     def view_holds(self) -> bool:
         """Return whether to start another step in the current view."""
         view = self.view

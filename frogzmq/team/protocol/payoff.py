@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from frogzmq.advice import option
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import Choice, MemberInfo, View
 
 # Members follow only if that is estimated to save both this fraction of a step and this many seconds.
@@ -20,8 +21,7 @@ MIN_SAVING_S = 1.0
 WARM_UP_STEPS = 2  # the reports of a view's first steps include the time that it took to form
 MEASURED_STEPS = 3  # each duration is the shortest of this many steps, so a short disturbance has no effect
 LEADER_BONUS = 0.9  # of two similar choices, the one that keeps the leader wins
-QUANTIZED_BITS = (8, 4)
-MIN_ADVISED_GAIN = 0.1  # for which the reason names quantization
+MIN_ADVISED_GAIN = 0.1  # for which the reason names a lossy exchange
 
 Suffices = Callable[[list[MemberInfo]], bool]
 
@@ -54,17 +54,17 @@ class Payoff:
     Args:
         sizes: The number of samples in each piece of a typical step.
         suffices: Returns whether these members may work without the others.
-        bits: The size of each value of a gradient as it is sent.
+        gradient: The size of the gradient as it is sent.
 
     Attributes:
         step_s: The measured duration of a step, or 0 until it is known.
     """
 
-    def __init__(self, view: View, sizes: Sequence[int], suffices: Suffices, bits: int) -> None:
+    def __init__(self, view: View, sizes: Sequence[int], suffices: Suffices, gradient: GradientSize) -> None:
         self._members = view.members
         self._sizes = sizes
         self._suffices = suffices
-        self._bits = bits
+        self._gradient = gradient
         self._steps = 0
         self._window: list[Sequence[Timing]] = []
         self.step_s = 0.0
@@ -123,11 +123,10 @@ class Payoff:
             f", and the work saves only {saved_s:.1f} s. Working would pay with over "
             f"{math.ceil(added_s / saved_s)} times the samples per step, and gain at most {limit:.0%}."
         )
-        for bits in QUANTIZED_BITS:
-            gain = without.step_s / (self.step_s - together.network_s * (1 - bits / self._bits)) - 1
-            if bits < self._bits and gain >= MIN_ADVISED_GAIN:
-                exchange = option(f"exchange=QuantizedState(bits={bits})")
-                return f"{text} The lossy {exchange} would gain about {gain:.0%}."
+        for name, shortened_s in self._gradient.savings(together.network_s).items():
+            gain = without.step_s / (self.step_s - shortened_s) - 1
+            if gain >= MIN_ADVISED_GAIN:
+                return f"{text} The lossy {option(name)} would gain about {gain:.0%}."
         return text
 
 

@@ -161,6 +161,10 @@ class Content:
         return self._hashed[1]
 
 
+class LocalResult(Content):
+    """The result of a lone member's step. It lacks the gradients, so no other member can replay it."""
+
+
 def describe(state: Any) -> tuple[Any, list[list[str]]]:
     """Return the tree of a state and the chunk digests of each tensor. ``METADATA_KEY`` is ignored.
 

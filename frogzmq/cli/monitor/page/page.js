@@ -135,7 +135,7 @@ function jobCard(job) {
   const epoch = job.epoch === null ? [] : [["epoch", job.epoch]];
   const facts = [...(job.steps || job.members ? [step, ...epoch, pace] : [["operations", job.ops_done]]),
     job.members ? ["members", job.members] : ["machines", job.peers.length], ["elapsed", duration(job.elapsed_s)],
-    ...(job.speedup ? [["vs. fastest member", `${job.speedup.toFixed(2)}×`]] : []),
+    ...(job.speedup ? [["vs. fastest member", `at most ${job.speedup.toFixed(2)}×`]] : []),
     ...(job.left_s ? [["remaining", duration(job.left_s)]] : [])];
   const waits = job.shown.waits.filter((row) => row.absent);
   const notStarted = job.processes.every((process) => process.state === "waiting");

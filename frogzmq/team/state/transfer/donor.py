@@ -31,7 +31,7 @@ from frogzmq.store import states
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.team.session import is_recoverable
-from frogzmq.team.state.content import Content
+from frogzmq.team.state.content import Content, LocalResult
 from frogzmq.tensors.handoff import Handoff
 from frogzmq.types import PeerId
 from frogzmq.wire.content import ChunkRef, build_manifest
@@ -147,7 +147,10 @@ class Donor:
             if result is None:
                 self._log.clear()
                 return
-            self._log.append(_LoggedResult(self._position.lineage, result))
+            if isinstance(result, LocalResult):
+                self._log.clear()
+            else:
+                self._log.append(_LoggedResult(self._position.lineage, result))
             self._position = result.position
             self._step_times.append(time.monotonic())
             self._trim_log()

@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, Mismatch, RankLost
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.protocol.payoff import Payoff, Timing
@@ -276,7 +277,8 @@ class SimMember:
         scenario = self._scenario
         if self._planner is None or self._planned_view is not view:
             self._planned_view = view
-            self._payoff = Payoff(view, scenario.typical_sizes(), self.machine.suffices, bits=32)
+            gradient = GradientSize(values=0, bits=32)  # the CPU time of quantization is not simulated
+            self._payoff = Payoff(view, scenario.typical_sizes(), self.machine.suffices, gradient)
             is_whole = scenario.whole_size > 0
             self._planner = (
                 PiecePlanner(view, scenario) if is_whole else SharePlanner(view, scenario.batch_size, 1)
