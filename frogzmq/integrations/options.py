@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from inspect import signature
 from typing import Any
 
@@ -97,6 +98,15 @@ class TeamOptions:
         Raises:
             ConfigError: If the script asks to split the batches of a batch sampler.
         """
+        return replace(
+            self._choose_division(data, accumulation, reason, flag),
+            may_shrink=self.whole_batches is False or reason == "",
+            smaller_batches=f"Lower the batch size, and raise {accumulation} by the same factor",
+        )
+
+    def _choose_division(
+        self, data: LoaderParts, accumulation: str, reason: str | None, flag: str
+    ) -> Division:
         whole, split = option("whole_batches=True"), option("whole_batches=False")
         advice = f"To use all members, raise {accumulation}"
         if flag and self.program_run is not None:

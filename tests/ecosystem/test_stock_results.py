@@ -30,6 +30,8 @@ from support.members import SHORT_DISCOVERY, Members, note
 from frogzmq.integrations.versions import TESTED_VERSIONS
 from frogzmq.team.context import use_context
 from frogzmq.team.data.batching import has_batch_norm
+from frogzmq.team.gradients import replica
+from frogzmq.team.schedule import count
 
 pytestmark = [
     pytest.mark.integration,
@@ -172,6 +174,10 @@ TABLE = {
     "class-weights": Entry(trainers.class_weights, WHOLE),
     "compute_loss_func": Entry(trainers.loss_function, WHOLE),
     "two-backward-passes": Entry(trainers.two_backward_passes, WHOLE),
+    **{
+        f"surgery-in-{method}": Entry(partial(trainers.gradient_surgery, method=method), WHOLE)
+        for method in ("compute_loss", "training_step")
+    },
 }
 NOT_RUN = {"AsyncGRPOTrainer": "It needs a vLLM server."}
 
@@ -238,7 +244,30 @@ def train_on_global_mean(name, directory, accumulation):
     return train(trainer)
 
 
-def train_member(name, directory, accumulation):
+def limit_memory(trainer, phase, room):
+    """From step 1 on, fail with more than ``room`` samples: at once, or after buckets were sent."""
+
+    def allocate(*_):
+        loop = trainer.team._loop
+        if loop.step and count(loop._accumulator.part) > room and (phase == "forward" or has_sent(trainer)):
+            raise torch.OutOfMemoryError("CUDA out of memory.")
+
+    if phase == "forward":
+        trainer.model.get_input_embeddings().register_forward_pre_hook(allocate)
+    else:
+        first_weight(trainer).register_hook(allocate)
+
+
+def first_weight(trainer):
+    return next(weight for weight in trainer.model.parameters() if weight.requires_grad)
+
+
+def has_sent(trainer):
+    exchange = trainer.team._loop._exchange
+    return exchange is not None and bool(exchange._buckets)
+
+
+def train_member(name, directory, accumulation, memory=None):
     from transformers import TrainerCallback
 
     from frogzmq.integrations.transformers import prepare_trainer
@@ -250,16 +279,24 @@ def train_member(name, directory, accumulation):
     steps = []
     trainer = create(name, directory, accumulation)
     trainer.add_callback(Observer)
-    sys.argv = [f"{name}-{accumulation}.py"]  # the default name of the job
+    replica.MIN_BUCKET_BYTES = 1  # so that these small models also send during the backward pass
+    overlaps = []
+    first_weight(trainer).register_hook(lambda _: overlaps.append(has_sent(trainer)))
+    if memory:
+        limit_memory(trainer, *memory)
+    sys.argv = [f"{name}-{accumulation}-{directory.parent.name}.py"]  # the default name of the job
     support.members._wait_for_others(1)
     log = BufferingHandler(sys.maxsize)
     logging.getLogger("frogzmq").addHandler(log)
     try:
         with use_context(replace(SHORT_DISCOVERY, speed=lambda *_: 20.0)):
             result = train(prepare_trainer(trainer, **TABLE[name].options))
+    except torch.OutOfMemoryError:
+        result = {"update": None}
     finally:
         logging.getLogger("frogzmq").removeHandler(log)
     messages = [record.getMessage() for record in log.buffer]
+    result["overlaps"] = any(overlaps)
     return result | {"steps": steps, "messages": messages, "has_batch_norm": has_batch_norm(trainer.model)}
 
 
@@ -355,6 +392,8 @@ def test_the_table_has_every_loss_of_grpo(processes):
         "masked-lm-3",
         "image-resnet-3",
         "lora-1",
+        "surgery-in-compute_loss-3",
+        "surgery-in-training_step-3",
     ],
 )
 @pytest.mark.parametrize("accumulation", [1, ACCUMULATION])
@@ -390,3 +429,42 @@ def test_two_members_train_like_the_stock_trainer(processes, tmp_path, name, acc
     # Older releases accumulate some losses in another way, so the team differs from them in other entries.
     if accumulation == 1 or is_tested_release():
         assert outcome is expected
+
+
+def train_all(processes, directory, name, memory=None):
+    return processes.call(
+        (train_member, name, directory / "a", ACCUMULATION, memory),
+        (train_member, name, directory / "b", ACCUMULATION),
+        (train_alone, name, directory / "stock", ACCUMULATION),
+    )
+
+
+@pytest.mark.parametrize("name", ["class-weights", "compute_loss_func", "GRPOTrainer"])
+def test_other_losses_also_send_during_the_backward_pass(processes, tmp_path, name):
+    first, second, stock = train_all(processes, tmp_path, name)
+    assert (first["overlaps"], second["overlaps"]) == (True, True)
+    assert distance(first, stock) < TOLERANCE
+
+
+@pytest.mark.parametrize("phase", ["forward", "backward"])
+@pytest.mark.parametrize("name", ["SFTTrainer", "GRPOTrainer"])
+def test_a_member_with_little_memory_computes_smaller_micro_batches(processes, tmp_path, name, phase):
+    small, large, stock = train_all(processes, tmp_path, name, (phase, 1))
+    assert any("micro-batches of at most 1." in text for text in small["messages"])
+    assert_shared([small, large], SPLIT, ACCUMULATION)
+    assert distance(small, stock) < TOLERANCE
+    assert torch.equal(small["update"], large["update"])
+    assert_same_logs(large, stock, ["loss", "grad_norm", "epoch", "num_tokens", "reward"])
+
+
+@pytest.mark.parametrize(
+    ("name", "room", "where"), [("class-weights", 1, "on all members"), ("causal-lm", 0, "on this machine")]
+)
+def test_a_batch_that_cannot_shrink_keeps_its_error_and_names_the_remedy(
+    processes, tmp_path, name, room, where
+):
+    small, large, _ = train_all(processes, tmp_path, name, ("forward", room))
+    assert small["update"] is None
+    remedy = f"raise gradient_accumulation_steps by the same factor. Do that {where}"
+    assert sum(remedy in text for text in small["messages"]) == 1
+    assert large["steps"][-1]["members"] == 1

@@ -324,6 +324,21 @@ def loss_function(arguments):
     return causal_lm(arguments, compute_loss_func=compute_loss)
 
 
+def gradient_surgery(arguments, method):
+    """This method changes the gradients after its backward pass, without changing their versions."""
+    from transformers import Trainer
+
+    def add_clamped_gradient(self, model, inputs, *_, **__):
+        before = [0 if weight.grad is None else weight.grad.clone() for weight in model.parameters()]
+        loss = model(**inputs).loss
+        self.accelerator.backward(loss)
+        for weight, earlier in zip(model.parameters(), before, strict=True):
+            weight.grad.data.sub_(earlier).clamp_(-0.01, 0.01).add_(earlier)
+        return loss.detach().requires_grad_(method == "compute_loss")
+
+    return single_label(arguments, kind=type("SurgeryTrainer", (Trainer,), {method: add_clamped_gradient}))
+
+
 def two_backward_passes(arguments):
     from transformers import Trainer
 

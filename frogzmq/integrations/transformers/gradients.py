@@ -7,6 +7,7 @@ including the step's numbers of batches and labels, and the team adds up the gra
 
 from __future__ import annotations
 
+import gc
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -21,9 +22,10 @@ from frogzmq.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.loss_weights import count_labels, has_loss_per_sample
-from frogzmq.integrations.transformers.losses import Loss, is_overridden, shifts_labels
+from frogzmq.integrations.transformers.losses import Loss, has_stock_code, is_overridden, shifts_labels
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.team.batches import MicroBatches
+from frogzmq.team.out_of_memory import is_out_of_memory
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -48,6 +50,7 @@ class StepGradients(ABC):
         self._model = model
         self._team = team
         self._metrics = metrics
+        self._has_own_step = is_overridden(trainer, "training_step")
 
     def compute(self, step: MicroBatches) -> Iterator[None]:
         """Leave the team's gradient in the model. Yields between two micro-batches."""
@@ -55,12 +58,38 @@ class StepGradients(ABC):
         self._model.train()  # as training_step() does, which an idle member does not call
         if callable(getattr(trainer.optimizer, "train", None)):
             trainer.optimizer.train()
-        for index, inputs in enumerate(step):
+        index = 0
+        for inputs in step:
             trainer.accelerator.sync_gradients = index == len(step) - 1
-            self._run(step, index, inputs)
-            if index < len(step) - 1:
+            if not self._try_to_run(step, index, inputs):
+                gc.collect()  # reference cycles can keep the activations of the failed pass
+                index = 0
+                continue
+            index += 1
+            if index < len(step):
                 yield
         trainer.accelerator.sync_gradients = True
+
+    def _try_to_run(self, step: MicroBatches, index: int, inputs: Any) -> bool:
+        """Return False if the GPU ran out of memory, and the step starts again in smaller micro-batches."""
+        try:
+            self._run(step, index, inputs)
+        except RuntimeError as error:
+            if is_out_of_memory(error) and step.loop.shrink_micro_batches():
+                return False
+            raise
+        return True
+
+    def _training_step(self, inputs: Any, items: Any) -> Tensor:
+        """Run ``training_step``. Its gradients are sent early only if the program cannot change them later.
+
+        Such a change could not be detected, because it may go through ``.grad.data``.
+        """
+        trainer, no_sync = self._trainer, self._team.no_sync()
+        is_stock = not self._has_own_step and has_stock_code(trainer.accelerator.backward)
+        with replaced(trainer, compute_loss=no_sync(trainer.compute_loss)) if is_stock else no_sync:
+            loss: Tensor = trainer.training_step(self._model, inputs, items)
+        return loss
 
     @abstractmethod
     def _run(self, step: MicroBatches, index: int, inputs: Any) -> None:
@@ -83,7 +112,6 @@ class BatchGradients(StepGradients):
         # Older releases of Transformers count an encoder-decoder's labels as if its loss shifted them. The
         # oldest ones count all labels of a causal model, although label smoothing skips the first ones.
         self._recounts_labels = is_encoder_decoder or trainer.label_smoother is not None
-        self._has_own_step = is_overridden(trainer, "training_step")
         counting_methods = ("get_batch_samples", "_get_num_items_in_batch")
         self._has_own_count = any(is_overridden(trainer, name) for name in counting_methods)
         # Whether the team may differ from the stock Trainer in a way that has not been logged.
@@ -103,7 +131,7 @@ class BatchGradients(StepGradients):
         inputs = self._step_batches.pop(step.parts[index][0][0], inputs)
         trainer.current_gradient_accumulation_steps = self._batches
         self._metrics.start_micro_batch(step, index, inputs)
-        training_step = partial(trainer.training_step, self._model, inputs, self._items)
+        training_step = partial(self._training_step, inputs, self._items)
         # If a member fails, the sum over the remaining batches is scaled up to that of a full step.
         self._accumulate(step, training_step, 1.0, self._batches)
 
@@ -152,14 +180,13 @@ class BatchGradients(StepGradients):
         if is_watched:  # its gradient shows whether the loss depends on it
             items = items.float().requires_grad_()
         self._metrics.start_micro_batch(step, index, inputs)
-        training_step = partial(trainer.training_step, self._model, inputs, items)
         trainer.current_gradient_accumulation_steps = 1
         with replaced(trainer.args, gradient_accumulation_steps=1):  # a subclass may divide by either
             if self._has_own_step:
-                self._accumulate(step, training_step, weight, weight)
+                self._accumulate(step, partial(self._training_step, inputs, items), weight, weight)
             else:
                 with self._team_backward(weight, 1.0 if step.is_whole else weight):
-                    training_step()
+                    trainer.training_step(self._model, inputs, items)
         if is_watched:
             self._may_differ = False
             if items.grad is None:

@@ -17,7 +17,7 @@ from frogzmq.integrations.loss_weights import GENERATIVE_HEADS
 from frogzmq.team.data.batching import has_batch_norm
 
 _LIBRARIES = ("transformers.", "trl.")
-_STOCK_PACKAGES = ("transformers", "trl", "frogzmq", "torch")  # torch has decorators such as no_grad
+_STOCK_PACKAGES = ("transformers", "trl", "accelerate", "frogzmq", "torch")  # torch has decorators
 _MEAN_TRAINERS = ("Trainer", "Seq2SeqTrainer", "SFTTrainer", "RewardTrainer", "DPOTrainer")
 LOSS_METHODS = (
     "training_step",
@@ -93,10 +93,10 @@ def is_overridden(trainer: Any, name: str) -> bool:
     owners = [kind for kind in type(trainer).__mro__ if name in vars(kind)]
     if any(not kind.__module__.startswith((*_LIBRARIES, "frogzmq.")) for kind in owners):
         return True
-    return not all(_has_stock_code(getattr(kind, name)) for kind in owners)
+    return not all(has_stock_code(getattr(kind, name)) for kind in owners)
 
 
-def _has_stock_code(function: Any) -> bool:
+def has_stock_code(function: Any) -> bool:
     """Judge a function and all that it wraps by their files. ``wraps`` and ``exec`` copy ``__module__``."""
     if not hasattr(function, "__code__"):
         return False
@@ -104,7 +104,7 @@ def _has_stock_code(function: Any) -> bool:
     packages = [package for name in _STOCK_PACKAGES if (package := sys.modules.get(name))]
     if not any(file.is_relative_to(package.__path__[0]) for package in packages):
         return False
-    return not hasattr(function, "__wrapped__") or _has_stock_code(function.__wrapped__)
+    return not hasattr(function, "__wrapped__") or has_stock_code(function.__wrapped__)
 
 
 def _is_stock(function_or_object: Any) -> bool:

@@ -44,7 +44,9 @@ class RolloutGradients(StepGradients):
         trainer.current_gradient_accumulation_steps = passes
 
         def train() -> Tensor:
-            return torch.stack([trainer.training_step(self._model, rows, None) for _ in range(passes)]).sum()
+            with self._team.no_sync():
+                losses = [self._training_step(rows, None) for _ in range(passes - 1)]
+            return torch.stack([*losses, self._training_step(rows, None)]).sum()
 
         with (
             replaced(
