@@ -13,6 +13,7 @@ from frogzmq.commands import console
 from frogzmq.config import as_bytes, as_rate, as_seconds
 from frogzmq.daemon.bandwidth.compression import is_slow_link
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.text import format_duration
 
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
@@ -43,6 +44,7 @@ class ExchangeCost(NamedTuple):
     name: str
     sent: float  # bytes sent, averaged over the links
     line_s: float  # transfer time on the network
+    cpu_s: float  # time for quantization
     step_s: float  # total duration of the step
 
 
@@ -68,24 +70,31 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
     quantized = []
     for bits, ratio in QUANTIZATION_RATIO.items():
         name = f"QuantizedState(bits={bits})"
-        quantized.append((name, equal_shards_bytes * ratio, equal_shards_s * ratio))
+        cpu_s = GradientSize(nbytes // 4, bits).cpu_s
+        quantized.append((name, equal_shards_bytes * ratio, equal_shards_s * ratio, cpu_s))
         if len(links) < machine_count:  # A team sums inside each site, and gives all sites equal shares.
-            quantized.append((f"Team with {name}", exact_bytes * ratio, exact_bytes * ratio / min(rates)))
+            quantized.append(
+                (f"Team with {name}", exact_bytes * ratio, exact_bytes * ratio / min(rates), cpu_s)
+            )
     ddp_bytes = exact_bytes * compression_ratio
     every = DILOCO_INNER_STEPS
     blocking = [
-        ("DDP over Gloo", ring_bytes, ring_bytes / min(rates)),
-        ("DDP", ddp_bytes, weighted_shards_s),
+        ("DDP over Gloo", ring_bytes, ring_bytes / min(rates), 0.0),
+        ("DDP", ddp_bytes, weighted_shards_s, 0.0),
+        ('Team with "bf16"', ddp_bytes / 2, weighted_shards_s / 2, 0.0),
         *quantized,
-        (f"DiLoCo(every={every})", ddp_bytes / every, weighted_shards_s / every),
+        (f"DiLoCo(every={every})", ddp_bytes / every, weighted_shards_s / every, 0.0),
     ]
-    costs = [ExchangeCost(name, sent, line_s, compute_s + line_s) for name, sent, line_s in blocking]
+    costs = [
+        ExchangeCost(name, sent, line_s, cpu_s, compute_s + line_s + cpu_s)
+        for name, sent, line_s, cpu_s in blocking
+    ]
     # Streaming DiLoCo needs enough inner steps to hide a 4-bit exchange. Round up to a multiple of 10.
     needed_steps = HEADROOM * equal_shards_s * QUANTIZATION_RATIO[4] / compute_s
     every = max(DILOCO_INNER_STEPS, 10 * math.ceil(needed_steps / 10))
     ratio = QUANTIZATION_RATIO[4] / every
     name = f"DiLoCo(every={every}, fragments=4, bits=4)"
-    return [*costs, ExchangeCost(name, equal_shards_bytes * ratio, equal_shards_s * ratio, compute_s)]
+    return [*costs, ExchangeCost(name, equal_shards_bytes * ratio, equal_shards_s * ratio, 0.0, compute_s)]
 
 
 def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float]:
@@ -130,6 +139,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         "method": lambda row: row["name"],
         "MB sent": lambda row: f"{row['sent'] / 1e6:,.2f}",
         "transfer": lambda row: format_duration(row["line_s"]),
+        "CPU": lambda row: format_duration(row["cpu_s"] or None),
         "step": lambda row: format_duration(row["step_s"]),
         "computing": lambda row: f"{row['busy']:.0%}",
     }
@@ -149,8 +159,9 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         f"{MIN_COMPUTE_FRACTION:.0%} of the time computing."
     )
     print(
-        f"All figures are per step and ignore latency and CPU overhead. 'MB sent' is the mean per {sender},\n"
-        "'transfer' is the time on the network, and 'computing' is the share of the step spent computing."
+        f"All figures are per step and ignore latency. 'MB sent' is the mean per {sender},\n"
+        "'transfer' is the time on the network, and 'computing' is the share of the step spent computing.\n"
+        "'CPU' is the time to quantize on one core. A Team needs it even with a GPU, but DDP's hook does not."
     )
     if has_sites:
         print("The figures assume that each site has consecutive ranks and a much faster network inside.")

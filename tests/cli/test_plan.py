@@ -19,8 +19,10 @@ def test_estimates_match_measurements_on_the_homes_layout() -> None:
     ("arguments", "recommended"),
     [
         ("100MB --machines 10Gbit,10Gbit", "DDP,"),
-        ("25M --machines 1Gbit,1Gbit", "QuantizedState(bits=8)"),
-        ("25m --machines 1Gbit:500Mbit,1Gbit", "QuantizedState(bits=4)"),
+        ("25M --machines 1Gbit,1Gbit --step 2", 'Team with "bf16"'),
+        ("25M --machines 1Gbit,1Gbit", "DiLoCo(every=30)"),  # quantizing would take half a second
+        ("25M --machines 100Mbit,100Mbit --step 12", "QuantizedState(bits=8)"),
+        ("25m --machines 100Mbit:50Mbit,100Mbit --step 12", "QuantizedState(bits=4)"),
         ("100MB --machines homes", "DiLoCo(every=30, fragments=4, bits=4)"),
         ("1.3B --machines homes --step 2", "DiLoCo(every=320, fragments=4, bits=4)"),
     ],
@@ -53,7 +55,7 @@ def test_error_names_the_invalid_argument(tmp_path: Path, arguments: str, expect
 
 def test_exact_all_reduce_treats_a_site_as_one_machine_but_the_quantized_hook_does_not() -> None:
     sites = [Link("a", 8e6, 8e7, machines=3), Link("b", 8e7, 4e6, machines=2)]
-    gloo, ddp, quantized, *_ = estimate_costs(1_000_000, sites, 1.0)
+    gloo, ddp, _, quantized, *_ = estimate_costs(1_000_000, sites, 1.0)
     assert ddp == estimate_costs(1_000_000, [site._replace(machines=1) for site in sites], 1.0)[1]
     copy_bytes = 1_000_000 * HEADER_OVERHEAD
     assert gloo.sent == pytest.approx(8 / 5 * copy_bytes)
