@@ -67,7 +67,7 @@ def test_a_working_device_passes_without_using_the_running_peer(
     install("", like_mps)
     monkeypatch.setenv("FROGZMQ_NNODES", "4")  # as in the shell of a job
     output = frogzmq(tmp_path / "runtime", "doctor", "--device")
-    assert results(output) == ["ok Collectives", "ok DDP", "ok Team"]
+    assert results(output) == ["ok Collectives", "ok DDP", "ok Gradients", "ok Team"]
     assert f"torch:    {torch.__version__}" in output
     assert f"Device:   testdevice:0 (Simulated accelerator)\nCopies:   {copies}" in output
     assert re.search(
@@ -81,7 +81,7 @@ def test_a_working_device_passes_without_using_the_running_peer(
 def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callable[[str], None]) -> None:
     install("device.Event.synchronize = lambda self: None")
     output = frogzmq(tmp_path, "doctor", "--device", "testdevice:0", code=1)
-    assert results(output) == ["BAD Collectives", "BAD DDP", "BAD Team"]
+    assert results(output) == ["BAD Collectives", "BAD DDP", "BAD Gradients", "BAD Team"]
     assert "The result of all_reduce in torch.float16 differs from the CPU's" in output
     assert "bug report" in output
 
@@ -91,7 +91,7 @@ def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callab
 @pytest.mark.parametrize(
     ("like_mps", "fault", "finding"),
     [
-        (True, "device.deliver_late('apply')", r"In step 0, the gradient of \S+ differs"),
+        (True, "device.deliver_late('apply')", r"In step \d+, the gradient of \S+ differs"),
         (False, "rank and device.deliver_late('load')", r"(In|On the member that joined, in) step \d+, the"),
         (True, "device.deliver_late('resume')", r"After the resume, in step \d+, the"),
     ],
@@ -100,8 +100,16 @@ def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callab
 def test_a_late_copy_fails_the_team(tmp_path, install, like_mps, fault, finding):
     install(fault, like_mps)
     output = frogzmq(tmp_path, "doctor", "--device", code=1)
-    assert results(output) == ["ok Collectives", "ok DDP", "BAD Team"]
+    assert results(output) == ["ok Collectives", "ok DDP", "ok Gradients", "BAD Team"]
     assert re.search(f"BAD  Team: {finding}", output), output
+
+
+@pytest.mark.table("commands")
+@device.required
+def test_a_copy_stream_that_does_not_wait_fails_the_gradients(tmp_path, install):
+    install("device.Stream.wait_event = lambda self, event: None")
+    output = frogzmq(tmp_path, "doctor", "--device", code=1)
+    assert "BAD  Gradients: A gradient that the device sends in torch.float32 differs" in output
 
 
 @device.required

@@ -24,11 +24,17 @@ from frogzmq.errors import ConfigError
 from frogzmq.platform import processes
 from frogzmq.tensors.accelerator import accelerator_of, available_accelerator, describe_device, is_accelerator
 from frogzmq.workbench.device_checks.backend import check_collectives, check_ddp
+from frogzmq.workbench.device_checks.gradients import check_gradients
 from frogzmq.workbench.device_checks.rank import CPU, Rank, WrongResult
 from frogzmq.workbench.device_checks.team import check_team
 
 TRACEBACK_FRAMES = 6
-CHECKS = {"Collectives": check_collectives, "DDP": check_ddp, "Team": check_team}
+CHECKS = {
+    "Collectives": check_collectives,
+    "DDP": check_ddp,
+    "Gradients": check_gradients,
+    "Team": check_team,
+}
 
 
 def find_device(name: str) -> torch.device:

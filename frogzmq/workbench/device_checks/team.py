@@ -1,4 +1,4 @@
-"""Checks a team of two members on the device, through a join, a checkpoint and a resume.
+"""Checks a team on the device: alone, with a second member, and after a resume from a checkpoint.
 
 Rank 0 takes every step a second time in a single process on the CPU, with the team's global batch.
 """
@@ -62,8 +62,10 @@ class Training:
         return values
 
     def run(self, team: Team, epochs: int) -> Iterator[Values]:
-        for batch in team.batches(make_data(), BATCH_SIZE, epochs=epochs):
-            team.backward(compute_loss(self.model, batch.to(self.device)))
+        for step in team.batches(make_data(), BATCH_SIZE, epochs=epochs, micro_batch_size=BATCH_SIZE // 2):
+            tokens = 1 + team.step % 2  # the team cannot predict these, so the device rescales the result
+            for batch in step:
+                team.backward(compute_loss(self.model, batch.to(self.device)), weight=tokens * len(batch))
             yield self.step()
 
 

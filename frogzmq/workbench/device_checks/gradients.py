@@ -1,0 +1,64 @@
+"""Checks what a team does to its gradients on the device, at a size at which copies run beside kernels."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import Tensor, nn
+
+from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.gradients.filling import BucketFiller, FiniteSums
+from frogzmq.tensors.packing import MAX_COPIES_IN_FLIGHT, MAX_PACKED_BYTES, copy_all, unpack
+from frogzmq.workbench.device_checks.rank import Rank, WrongResult
+
+FACTOR = 0.75  # its products with the test's values are exact in float32
+SMALL_SIZES = (1, 3, 4099)
+LARGE_SIZE = MAX_COPIES_IN_FLIGHT * MAX_PACKED_BYTES // 4 + 5  # it takes more copies than may be in flight
+
+
+def _with_gradients(values: list[Tensor], device: torch.device) -> list[nn.Parameter]:
+    parameters = [nn.Parameter(part.to(device)) for part in values]
+    for parameter in parameters:  # these kernels may still be queued when the copies begin
+        parameter.grad = torch.zeros_like(parameter).add_(parameter.detach())
+    return parameters
+
+
+def _download(parameters: list[nn.Parameter], dtype: torch.dtype) -> tuple[Tensor, bool]:
+    """Return the gradients' bucket, and whether they count as finite."""
+    bucket = BucketMemory().empty(0, sum(weight.numel() for weight in parameters), dtype)
+    filler = BucketFiller(FACTOR, lambda _: None, checks=True)
+    filler.fill(bucket, parameters)
+    filler.advance(0)
+    return bucket, filler.sums.are_finite()
+
+
+def _check_round_trip(rank: Rank, dtype: torch.dtype) -> None:
+    sizes = [*SMALL_SIZES, LARGE_SIZE]
+    values = torch.empty(sum(sizes)).random_(4096)
+    parameters = _with_gradients(list(values.split_with_sizes(sizes)), rank.device)
+    expected = (values * FACTOR).to(dtype)
+    bucket, is_finite = _download(parameters, dtype)
+    if not (is_finite and torch.equal(bucket, expected)):
+        raise WrongResult(f"A gradient that the device sends in {dtype} differs from the CPU's.")
+    targets = [parameter.detach() for parameter in parameters]
+    copy_all(zip(targets, unpack(bucket, targets), strict=True), FACTOR)
+    if not torch.equal(torch.cat(targets).cpu(), expected.float() * FACTOR):
+        raise WrongResult(f"A gradient that the device receives in {dtype} differs from the CPU's.")
+
+
+def check_gradients(rank: Rank) -> str:
+    if rank.number:
+        return ""
+    for dtype in (torch.float32, torch.bfloat16):
+        _check_round_trip(rank, dtype)
+    for value in (math.nan, math.inf):
+        values = [torch.ones(size) for size in SMALL_SIZES]
+        values[-1][-1] = value
+        parameters = _with_gradients(values, rank.device)
+        if _download(parameters, torch.float32)[1] or FiniteSums(parameters).are_finite():
+            raise WrongResult(f"The device does not find {value} in a gradient.")
+    return (
+        "Scaling, rounding to bfloat16 and copies in both directions match the CPU exactly. NaN and infinity "
+        "are found."
+    )
