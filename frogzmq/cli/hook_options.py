@@ -16,6 +16,7 @@ MAX_SEED = 2**32 - 1  # the limit of NumPy and of PYTHONHASHSEED
 
 class ExchangeKind(str, enum.Enum):
     EXACT = "exact"
+    BF16 = "bf16"
     INT8 = "int8"
     FP4 = "fp4"
     DILOCO = "diloco"
@@ -51,6 +52,15 @@ CheckpointDir = Annotated[
         "the program's output directory.",
     ),
 ]
+CheckpointInterval = Annotated[
+    str | None,
+    typer.Option(
+        "--checkpoint-interval",
+        metavar="DURATION",
+        help="With --team: save the team's checkpoint this often, such as 90s or 10min. Default: 60s, which "
+        "grows to at most 30min if the state is large.",
+    ),
+]
 Seed = Annotated[
     int | None,
     typer.Option(
@@ -76,7 +86,8 @@ Exchange = Annotated[
     ExchangeKind | None,
     typer.Option(
         "--exchange",
-        help="With --team: send exact gradients (the default), quantize them to 8 or 4 bits, or use DiLoCo.",
+        help="With --team: send exact gradients (the default), round them to bfloat16, quantize them to 8 "
+        "or 4 bits, or use DiLoCo. All but the first change the result.",
     ),
 ]
 SyncEvery = Annotated[

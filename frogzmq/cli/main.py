@@ -172,6 +172,7 @@ def run(  # noqa: PLR0913  one parameter per option
     team: hook_options.Team = False,
     as_backend: hook_options.AsBackend = False,
     checkpoint: hook_options.CheckpointDir = None,
+    checkpoint_interval: hook_options.CheckpointInterval = None,
     seed: hook_options.Seed = None,
     batches_per_step: hook_options.BatchesPerStep = None,
     exchange: hook_options.Exchange = None,
@@ -208,9 +209,10 @@ def run(  # noqa: PLR0913  one parameter per option
     exits with 0 if the job has finished. Ctrl-C stops the job, but a closed terminal does not.
     """
     report_unknown_variables()
-    flags = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every, "alone": alone}
-    flags |= {"whole_batches": whole_batches, "follow": False if no_follow else None}
+    flags: dict[str, object] = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every}
+    flags |= {"alone": alone, "whole_batches": whole_batches, "follow": False if no_follow else None}
     flags |= {"seed": seed, "batches_per_step": batches_per_step}
+    flags |= {"checkpoint_interval": options.read_duration("--checkpoint-interval", checkpoint_interval)}
     hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
     choice = options.read_choice(new=new, resume=resume, as_backend=as_backend)
     if team and nnodes is not None and ":" not in nnodes:
@@ -235,7 +237,7 @@ def run(  # noqa: PLR0913  one parameter per option
             hooks=hooks,
             choice=choice,
             retries=retries or 0,
-            time_limit_s=options.read_time_limit(time_limit),
+            time_limit_s=options.read_duration("--time-limit", time_limit),
             gpu_memory_bytes=options.read_gpu_memory(gpu_memory),
         )
         raise typer.Exit(launch(line, how))

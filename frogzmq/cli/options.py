@@ -159,17 +159,17 @@ TimeLimit = Annotated[
 
 _SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 _DURATION_PART = re.compile(r"(\d{1,6}(?:\.\d+)?) *(min|[smhd]) *")
-_MAX_TIME_LIMIT_S = 1000 * _SECONDS["d"]
+_MAX_DURATION_S = 1000 * _SECONDS["d"]
 
 
-def read_time_limit(text: str | None) -> float | None:
+def read_duration(flag: str, text: str | None) -> float | None:
     """Return the seconds in a duration such as ``8h`` or ``1h 30m``, which is how ``jobs`` shows them."""
     if text is None:
         return None
     seconds = sum(float(count) * _SECONDS[unit] for count, unit in _DURATION_PART.findall(text.lower()))
-    if _DURATION_PART.sub("", text.lower()).strip() or not 1 <= seconds <= _MAX_TIME_LIMIT_S:
+    if _DURATION_PART.sub("", text.lower()).strip() or not 1 <= seconds <= _MAX_DURATION_S:
         raise ConfigError(
-            f"--time-limit {text}: Give a duration from 1s to 1000d with its unit, such as 90min or 1h30m."
+            f"{flag} {text}: Give a duration from 1s to 1000d with its unit, such as 90min or 1h30m."
         )
     return seconds
 

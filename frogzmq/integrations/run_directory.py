@@ -40,6 +40,7 @@ class ProgramRun:
 
     checkpoint_path: Path
     seed: int = 0
+    checkpoint_interval_s: float | None = None
     was_stopped: bool = False
 
 
@@ -173,7 +174,8 @@ class RunDirectory:
             elif is_first_member:
                 self._continue_run(decision)
             path.mkdir(exist_ok=True)
-        return TrainerCheckpoint(path)
+        seconds = self._program_run.checkpoint_interval_s if self._program_run else None
+        return TrainerCheckpoint(path, seconds=seconds)
 
     def _continue_run(self, decision: Decision) -> None:
         path, shown = self._checkpoint_path, path_for_user(self._checkpoint_path)

@@ -43,11 +43,14 @@ def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> Team
     }
     if hooks.exchange == "diloco":
         values["exchange"] = DiLoCo(model, every=hooks.sync_every)
+    elif hooks.exchange == "bf16":
+        values["exchange"] = "bf16"
     elif hooks.exchange in _QUANTIZED_BITS:
         values["exchange"] = QuantizedState(bits=_QUANTIZED_BITS[hooks.exchange])
     name = CHECKPOINT_DIRECTORY if number == 1 else f"{CHECKPOINT_DIRECTORY}-{number}"
     path = Path(hooks.checkpoint or program_directory, name).absolute()
-    _runs.append(ProgramRun(path if hooks.checkpoint else locate_run(path, launch), hooks.seed or 0))
+    path = path if hooks.checkpoint else locate_run(path, launch)
+    _runs.append(ProgramRun(path, hooks.seed or 0, hooks.checkpoint_interval))
     return TeamOptions(option("prepare_trainer()"), values, _runs[-1])
 
 

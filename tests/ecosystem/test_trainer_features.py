@@ -476,6 +476,22 @@ def apply_flags_to_a_prepared_trainer(directory):
     assert trainer.team_options is options
 
 
+def train_with_flags(directory):
+    from frogzmq.programs.hooks import Hooks
+    from frogzmq.programs.training_runs import prepare_training
+
+    trainer = make_trainer(directory, max_steps=1)
+    prepare_training(Hooks("team", exchange="bf16", checkpoint_interval=600), trainer)
+    trainer.train()
+    return trainer.team._exchange, trainer.team._options.checkpoint.seconds
+
+
+def test_the_exchange_and_the_checkpoint_interval_reach_the_team(members, tmp_path):
+    (member,) = members.start(partial(train_with_flags, tmp_path))
+    finished(members, member)
+    assert member.value == ("bf16", 600)
+
+
 def test_the_flags_of_team_leave_a_prepared_trainer_alone(members, tmp_path):
     (member,) = members.start(partial(apply_flags_to_a_prepared_trainer, tmp_path))
     finished(members, member)

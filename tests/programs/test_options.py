@@ -47,6 +47,8 @@ def test_the_flags_reach_the_program(launched):
     line = "--team --exchange diloco --sync-every 9 --split-batches --alone wait --no-follow --checkpoint out"
     hooks = Hooks.decode(launched(f"{line} train.py").hooks)
     assert hooks == Hooks("team", "out", "diloco", 9, whole_batches=False, alone="wait", follow=False)
+    hooks = Hooks.decode(launched("--team --exchange bf16 --checkpoint-interval 10min train.py").hooks)
+    assert hooks == Hooks("team", exchange="bf16", checkpoint_interval=600)
 
 
 def test_without_the_options_there_are_no_hooks(launched):
@@ -62,6 +64,8 @@ def test_without_the_options_there_are_no_hooks(launched):
         ("--team --as-backend", "Choose one"),
         ("--exchange int8", "--exchange requires --team"),
         ("--as-backend --split-batches", "--split-batches requires --team"),
+        ("--checkpoint-interval 5s", "--checkpoint-interval requires --team"),
+        ("--team --checkpoint-interval 500", "--checkpoint-interval 500: Give a duration"),
         ("--seed 0", "--seed requires --team"),
         ("--team --seed 4294967296", "Invalid value for '--seed'"),
         ("--team --batches-per-step 0", "Invalid value for '--batches-per-step'"),

@@ -219,11 +219,13 @@ def test_a_worker_whose_gpus_can_never_have_the_memory_is_left_out():
 
 
 def test_time_limits_and_gpu_memory_need_their_units():
-    assert {options.read_time_limit(text) for text in ("5400s", "90m", "90 min", "1.5H", "1h 30m")} == {5400}
+    assert {
+        options.read_duration("--time-limit", text) for text in ("5400s", "90m", "90 min", "1.5H", "1h 30m")
+    } == {5400}
     assert [options.read_gpu_memory(text) for text in ("0", "20GB", "1.5 GiB")] == [0, 20e9, 3 << 29]
     for text in ("", "10", "0s", "-1h", "1:30", "1h30", "5ms", "1,5h", "9" * 400 + "d"):
         with pytest.raises(ConfigError, match="--time-limit .* with its unit"):
-            options.read_time_limit(text)
+            options.read_duration("--time-limit", text)
     for text in ("", "24", "16000", "-1GB", "lots", "9" * 400):
         with pytest.raises(ConfigError, match="--gpu-memory .* with its unit"):
             options.read_gpu_memory(text)

@@ -49,7 +49,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("command", choices=("steps", "times", "report"))
     parser.add_argument("--record", type=Path, default=Path("time-to-loss.jsonl"))
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
+    parser.add_argument("--methods", nargs="+", choices=(*METHODS, "bf16"), default=METHODS)
     parser.add_argument("--every", type=int, default=8, help="DiLoCo's inner steps per outer step")
     parser.add_argument("--target", type=float, default=4.05, help="the validation loss to reach")
     steps = parser.add_argument_group("steps")

@@ -35,6 +35,8 @@ def make_team(model: nn.Module, optimizer: torch.optim.Optimizer, args: SimpleNa
         exchange = DiLoCo(model, every=args.every, fragments=4, bits=4)
     elif args.method == "exact":
         exchange = None
+    elif args.method == "bf16":
+        exchange = "bf16"
     else:
         exchange = QuantizedState(bits=int(args.method.removesuffix("-bit")))
     return frogzmq.Team(
