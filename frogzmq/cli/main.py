@@ -460,10 +460,10 @@ def plan(
     ] = "1s",
     runtime: RuntimeDir = None,
 ) -> None:
-    """Estimate the step time of DDP, quantized DDP and DiLoCo on your network, and recommend one.
+    """Estimate the step time of DDP, bfloat16, quantization and DiLoCo on your network, and recommend one.
 
     The estimate is calculated from the model size and the bandwidth. It runs no benchmark, and it ignores
-    latency and CPU overhead.
+    latency.
     """
     from frogzmq.cli.plan import show_plan
 

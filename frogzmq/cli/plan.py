@@ -81,7 +81,7 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
     blocking = [
         ("DDP over Gloo", ring_bytes, ring_bytes / min(rates), 0.0),
         ("DDP", ddp_bytes, weighted_shards_s, 0.0),
-        ('Team with "bf16"', ddp_bytes / 2, weighted_shards_s / 2, 0.0),
+        ('Team with exchange="bf16"', ddp_bytes / 2, weighted_shards_s / 2, 0.0),
         *quantized,
         (f"DiLoCo(every={every})", ddp_bytes / every, weighted_shards_s / every, 0.0),
     ]
@@ -163,6 +163,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         "'transfer' is the time on the network, and 'computing' is the share of the step spent computing.\n"
         "'CPU' is the time to quantize on one core. A Team needs it even with a GPU, but DDP's hook does not."
     )
+    print("All methods below DDP change the training result.")
     if has_sites:
         print("The figures assume that each site has consecutive ranks and a much faster network inside.")
     print(

@@ -44,11 +44,6 @@ class Division:
     may_shrink: bool = False
     smaller_batches: str = "Pass a smaller micro_batch_size to team.batches()"
 
-    @property
-    def memory_advice(self) -> str:
-        where = "on all members, because batches stay whole" if self.whole else "on this machine"
-        return f"{self.smaller_batches}. Do that {where}."
-
 
 def as_division(whole_batches: Any, has_micro_batches: bool) -> Division:
     """Interpret the argument of ``Team.batches``."""

@@ -231,7 +231,7 @@ class TrainingLoop(ABC):
         try:
             self.is_running = True
             signals.install()
-            out_of_memory.set_remedy(self.plan.division.memory_advice)
+            out_of_memory.set_remedy(out_of_memory.remedy_for(self.plan.division))
             member.log(f"This member trains on {describe_devices(self._model.parameters())}.", routine=True)
             # A backward pass in a device thread could not be interrupted while it waits for other members.
             with torch.autograd.set_multithreading_enabled(False):
@@ -343,9 +343,12 @@ class TrainingLoop(ABC):
         Returns False if that is impossible, or would change the result.
         """
         batcher, failed = self.feed.batcher, schedule.count(self._accumulator.part)
+        if failed == 1:
+            out_of_memory.set_remedy(f"It was computing one sample. {out_of_memory.ONE_SAMPLE_REMEDY}")
+            return False
         size = (failed + 1) // 2
         may_shrink = self.plan.division.may_shrink and not batcher.is_whole
-        if not may_shrink or self._accumulator.is_complete or not batcher.min_size <= size < failed:
+        if not may_shrink or self._accumulator.is_complete or size < batcher.min_size:
             return False
         self.member.log(
             f"This member's GPU ran out of memory with {failed} samples in step {self.step}. It computes its "

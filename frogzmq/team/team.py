@@ -105,8 +105,8 @@ class Team:
             beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, then to that of the
             other members, and otherwise to any number.
         checkpoint: A directory on this machine, or a `Checkpoint` to choose the interval. A directory is
-            written every 60 seconds, or less often if the state is large.
-            Training resumes from it automatically.
+            written every 60 seconds, or less often if the state is large. Training resumes from it
+            automatically.
         alone: What to do after losing half of the members or more, as in a network partition. With
             `"continue"`, each side keeps training, and the side with fewer steps rolls back when they
             reconnect. With `"wait"`, such a side waits. Members that left their loop do not count as lost.

@@ -19,7 +19,7 @@ def test_estimates_match_measurements_on_the_homes_layout() -> None:
     ("arguments", "recommended"),
     [
         ("100MB --machines 10Gbit,10Gbit", "DDP,"),
-        ("25M --machines 1Gbit,1Gbit --step 2", 'Team with "bf16"'),
+        ("25M --machines 1Gbit,1Gbit --step 2", 'Team with exchange="bf16"'),
         ("25M --machines 1Gbit,1Gbit", "DiLoCo(every=30)"),  # quantizing would take half a second
         ("25M --machines 100Mbit,100Mbit --step 12", "QuantizedState(bits=8)"),
         ("25m --machines 100Mbit:50Mbit,100Mbit --step 12", "QuantizedState(bits=4)"),

@@ -458,13 +458,16 @@ def test_a_member_with_little_memory_computes_smaller_micro_batches(processes, t
 
 
 @pytest.mark.parametrize(
-    ("name", "room", "where"), [("class-weights", 1, "on all members"), ("causal-lm", 0, "on this machine")]
+    ("name", "room", "remedy"),
+    [
+        ("class-weights", 1, "gradient_accumulation_steps by the same factor. Do that on all members"),
+        ("causal-lm", 0, "It was computing one sample."),
+    ],
 )
 def test_a_batch_that_cannot_shrink_keeps_its_error_and_names_the_remedy(
-    processes, tmp_path, name, room, where
+    processes, tmp_path, name, room, remedy
 ):
     small, large, _ = train_all(processes, tmp_path, name, ("forward", room))
     assert small["update"] is None
-    remedy = f"raise gradient_accumulation_steps by the same factor. Do that {where}"
     assert sum(remedy in text for text in small["messages"]) == 1
     assert large["steps"][-1]["members"] == 1

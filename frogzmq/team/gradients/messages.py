@@ -37,9 +37,10 @@ def _slowdown_advice(speedup: Speedup, steps: ViewSteps) -> str:
             f"The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, stop that "
             f"member, or pass {exchange} to use DiLoCo."
         )
-    remedy = f"Accumulate more batches per step, or pass {exchange} to use DiLoCo."
+    remedy = "Accumulate more batches per step."
     for name, saved_s in steps.gradient.savings(speedup.network_s).items():
         remedy += f" The lossy {option(name)} would save about {format_duration(saved_s)} per step."
+    remedy += f" If that is not enough, pass {exchange} to use DiLoCo, which changes the result."
     if len(speedup.idle) == len(names) - 1:
         idle = list_some([names[rank] for rank in speedup.idle], LISTED_MEMBERS)
         return f"There is no work for {idle}, but the gradients still cross the network. {remedy}"
