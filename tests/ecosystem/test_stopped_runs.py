@@ -32,13 +32,16 @@ def time_limit(trainer):
     trainer.control.should_training_stop |= trainer.state.global_step == 2
 
 
-def train(directory, resumes, hook=time_limit, is_member=True, env=(), patience=None, **options):
-    """Call ``train()`` with each of ``resumes``, and ``hook`` after each step."""
+def train(directory, resumes, hook=time_limit, is_member=True, env=(), patience=None, before=id, **options):
+    """Call ``train()`` with each of ``resumes``, ``before`` before each step, and ``hook`` after it."""
     from transformers import EarlyStoppingCallback, TrainerCallback
 
     from frogzmq.integrations.transformers import prepare_trainer
 
     class Observer(TrainerCallback):
+        def on_step_begin(self, *_, **__):
+            before(trainer)
+
         def on_step_end(self, args, state, control, **_):
             note(state.global_step)
             hook(trainer)
@@ -80,7 +83,7 @@ def test_a_time_limit_on_one_member_resumes_as_the_stock_trainer_does(members, t
     stopped = members.start(partial(member, [None]), partial(member, [None], id))
     members.finish()
     assert stopped[0].notes == stopped[1].notes != stock.notes
-    resumed = members.start(partial(member, [True], partial(wait_for_joiner, flags)))
+    resumed = members.start(partial(member, [True], id, before=partial(wait_for_joiner, flags)))
     flags.wait("resumed")
     resumed.append(run(members, member, [None]))
     assert stopped[0].notes + resumed[0].notes == stock.notes

@@ -45,7 +45,7 @@ def largest_errors(path, like_mps, skips_wait=False):
                 differences.append(streamed(make_input().to(where)).cpu() - ordinary(make_input()))
             differences.append(backward_pass(streamed, 2) - backward_pass(ordinary, 2))
             errors.append(max(each.nan_to_num(1.0).abs().max().item() for each in differences))
-    return errors, bool(device.State.pinned)
+    return errors, device.State.has_pinned
 
 
 @pytest.mark.parametrize("like_mps", [False, True])

@@ -70,6 +70,7 @@ class State:
     streams: list[Stream]
     contexts: set[int]  # the indices of the devices on which a driver would have created a context
     pinned: dict[int, int]  # the sizes of the pinned storages, by address
+    has_pinned = False  # at any time
     copies_in_flight = 0  # to the host
     max_copies_in_flight = 0
     script_thread: threading.Thread
@@ -245,6 +246,7 @@ class DeferringAccelerator(accelerator.Accelerator):
         with self.select():
             State.contexts.add(State.thread.index)
         tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        State.has_pinned = True
         storage = tensor.untyped_storage()
         State.pinned[storage.data_ptr()] = tensor.nbytes
         weakref.finalize(storage, State.pinned.pop, storage.data_ptr(), None)

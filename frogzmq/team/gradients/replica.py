@@ -40,7 +40,7 @@ class Replica:
     Attributes:
         trainable: The names of the parameters that require gradients.
         buckets: The names of the parameters that are reduced together, in the order of reduction.
-        allows_overlap: Whether buckets are sent during the backward pass. False once that was in vain.
+        allows_overlap: Whether buckets are sent during the backward pass. False once one was too early.
     """
 
     def __init__(self, state: SharedState, use_script_settings: bool, *, quantized: bool = False) -> None:

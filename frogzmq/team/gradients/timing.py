@@ -70,7 +70,7 @@ class StepTimer:
         self._stream_times_at_start = self._stream_times()
 
     def restart_step(self, micro_batch_size: int) -> None:
-        """Record that the step's work so far was in vain, and begins again in smaller micro-batches."""
+        """Record that the step's work so far was discarded, and begins again in smaller micro-batches."""
         self.add_overhead(time.perf_counter() - self._started_at)
         self._micro_batch_size = micro_batch_size
         self.start_step()
