@@ -244,12 +244,16 @@ def train_on_global_mean(name, directory, accumulation):
     return train(trainer)
 
 
-def limit_memory(trainer, phase, room):
-    """From step 1 on, fail with more than ``room`` samples: at once, or after buckets were sent."""
+def limit_memory(trainer, phase, capacity):
+    """From step 1 on, fail with more than ``capacity`` samples: at once, or after buckets were sent."""
 
     def allocate(*_):
         loop = trainer.team._loop
-        if loop.step and count(loop._accumulator.part) > room and (phase == "forward" or has_sent(trainer)):
+        if (
+            loop.step
+            and count(loop._accumulator.part) > capacity
+            and (phase == "forward" or has_sent(trainer))
+        ):
             raise torch.OutOfMemoryError("CUDA out of memory.")
 
     if phase == "forward":
@@ -458,16 +462,16 @@ def test_a_member_with_little_memory_computes_smaller_micro_batches(processes, t
 
 
 @pytest.mark.parametrize(
-    ("name", "room", "remedy"),
+    ("name", "capacity", "remedy"),
     [
         ("class-weights", 1, "gradient_accumulation_steps by the same factor. Do that on all members"),
         ("causal-lm", 0, "It was computing one sample."),
     ],
 )
 def test_a_batch_that_cannot_shrink_keeps_its_error_and_names_the_remedy(
-    processes, tmp_path, name, room, remedy
+    processes, tmp_path, name, capacity, remedy
 ):
-    small, large, _ = train_all(processes, tmp_path, name, ("forward", room))
+    small, large, _ = train_all(processes, tmp_path, name, ("forward", capacity))
     assert small["update"] is None
     assert sum(remedy in text for text in small["messages"]) == 1
     assert large["steps"][-1]["members"] == 1
