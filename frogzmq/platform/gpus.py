@@ -43,3 +43,27 @@ class GpuReader:
                         gpu.uuid = pynvml.nvmlDeviceGetUUID(handle).removeprefix("GPU-")
                     gpu.busy = pynvml.nvmlDeviceGetUtilizationRates(handle).gpu / 100
         return gpus if self._is_initialized else None
+
+
+@dataclass
+class GpuDriver:
+    """NVIDIA's driver, and the names of its GPUs."""
+
+    gpus: list[str]
+    version: str = ""
+    cuda_major: int = 0  # the newest major version of CUDA that it supports
+    is_mismatched: bool = False  # whether the kernel still runs the driver from before an update
+
+
+def read_driver() -> GpuDriver:
+    """Query the driver, which can hang. The result has no GPUs if there is none."""
+    import pynvml
+
+    try:
+        pynvml.nvmlInit()
+        handles = map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount()))
+        names = list(map(pynvml.nvmlDeviceGetName, handles))
+        cuda_major = pynvml.nvmlSystemGetCudaDriverVersion() // 1000
+        return GpuDriver(names, pynvml.nvmlSystemGetDriverVersion(), cuda_major)
+    except pynvml.NVMLError as error:
+        return GpuDriver([], is_mismatched=error.value == pynvml.NVML_ERROR_LIB_RM_VERSION_MISMATCH)

@@ -126,7 +126,7 @@ def count(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> int:
     Raises:
         ConfigError: If torch fails or hangs.
     """
-    return int(_ask_torch("count", _COUNT_SCRIPT, env, timeout_s))
+    return int(ask_torch("count", _COUNT_SCRIPT, env, timeout_s))
 
 
 def describe(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> Inventory:
@@ -135,7 +135,7 @@ def describe(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> Invento
     Raises:
         ConfigError: If torch fails or hangs, or has no accelerator.
     """
-    answer = _ask_torch("describe", _DESCRIBE_SCRIPT, env, timeout_s)
+    answer = ask_torch("describe", _DESCRIBE_SCRIPT, env, timeout_s)
     try:
         kind, rows = json.loads(answer)
         devices = [
@@ -146,7 +146,8 @@ def describe(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> Invento
         raise ConfigError(f"Cannot describe the accelerators: torch answered {answer[:200]}.") from None
 
 
-def _ask_torch(verb: str, script: str, env: Mapping[str, str], timeout_s: float) -> str:
+def ask_torch(verb: str, script: str, env: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> str:
+    """Run a script, and return what it prints after ``accelerators=``. ``verb`` is for error messages."""
     try:
         done = subprocess.run(
             [sys.executable, "-c", script],

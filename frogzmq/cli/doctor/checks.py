@@ -28,6 +28,7 @@ from frogzmq.errors import ConfigError, FrogError
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive
+from frogzmq.remote.unused_gpus import explain_unused_gpus
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
@@ -68,6 +69,8 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     """Check this machine's software, limits, keys and disks, and its peer if one is running."""
     yield _check_software()
     yield system_checks.describe_system()
+    if problem := explain_unused_gpus(environment()):
+        yield Finding("note", problem)
     for text in unknown_variables():
         yield Finding("note", text)
     yield system_checks.check_open_file_limit()

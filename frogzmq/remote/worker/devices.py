@@ -14,6 +14,7 @@ from frogzmq.platform.gpus import GpuReader
 from frogzmq.remote import accelerators
 from frogzmq.remote.accelerators import Inventory, Kind
 from frogzmq.remote.concurrency import in_background
+from frogzmq.remote.unused_gpus import explain_unused_gpus
 from frogzmq.wire import limits
 from frogzmq.wire.launch import Device
 
@@ -56,6 +57,7 @@ class DeviceCache:
     """Caches torch's answers for a worker with the variables ``env``. Any thread may call the methods."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
+        self.problem = ""  # why the GPUs that the driver lists are not used
         self._env = env
         self._lock = threading.RLock()
         self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
@@ -96,12 +98,19 @@ class DeviceCache:
             devices[index] = devices[index].model_copy(update={"free_bytes": free.get(uuid)})
         return devices
 
+    def _explain(self) -> str:
+        if problem := explain_unused_gpus(self._env):
+            return limits.clip(f"{problem} After a repair, repeat `frogzmq add`, or restart the worker.")
+        return ""
+
     def _take_inventory(self) -> Inventory:
         try:
             count = self.count(self._env).result()
         except Exception:
+            self.problem = self._explain()
             self._retry_at = time.monotonic() + RETRY_INTERVAL_S
             raise
+        self.problem = "" if count else self._explain()
         inventory = Inventory(Kind.CUDA, [Device(name=f"GPU {index}") for index in range(count)])
         with suppress(ConfigError):
             if count and len((described := accelerators.describe(self._env)).devices) == count:

@@ -86,7 +86,8 @@ def test_the_amount_is_unknown_without_nvml(driver):
     assert free_bytes(devices.DeviceCache({})) == [None] * 3
 
 
-def test_a_machine_without_gpus_does_not_start_nvml(driver):
+def test_a_machine_without_gpus_does_not_watch_their_memory(driver, monkeypatch):
+    monkeypatch.setattr(devices, "explain_unused_gpus", lambda env: "")
     accelerators.count.return_value = 0
     assert free_bytes(devices.DeviceCache({})) == []
     pynvml.nvmlInit.assert_not_called()
