@@ -285,6 +285,8 @@ class Contact:
         if endpoint in self.who.endpoints:
             index = self.who.endpoints.index(endpoint)
             return pubs[index] if index < len(pubs) else ""
+        if is_loopback(host_of(endpoint)):
+            return ""
         # The peer does not advertise this configured address. Use the same host with the ``Publish`` port.
         return endpoint.rpartition(":")[0] + ":" + pubs[0].rpartition(":")[2]
 
@@ -299,6 +301,8 @@ class Contact:
             return "neither machine can connect to the other"
         if not route_type or current_address == self.who.local_endpoint:
             return "on this machine" if route_type else ""
+        if is_loopback(host_of(current_address)) and current_address not in self.who.endpoints:
+            return "through a tunnel"
         others = {address for address in (*self.who.endpoints, *self.seeds) if address != current_address}
         if self.path_reason or not others:
             return self.path_reason or "its only address"
@@ -376,6 +380,11 @@ def address_of(endpoint: str) -> str:
 def host_of(endpoint: str) -> str:
     """Return the host part of a ``tcp://host:port`` endpoint."""
     return endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
+
+
+def is_loopback(host: str) -> bool:
+    """Whether ``host`` is this machine. If another machine answers there, it is the end of a tunnel."""
+    return host.startswith("127.") or host in ("::1", "localhost")
 
 
 def route_type_of(endpoint: str) -> str:

@@ -11,6 +11,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
+from frogzmq.core.connections.contact import is_loopback
 from frogzmq.core.connections.sites import PROBE_BYTES
 from frogzmq.core.events import DistanceMeasured, Received
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
@@ -115,6 +116,8 @@ class PathCheck:
         self.driver.execute(peers.ping_idle([peer], self.driver.clock()))
         link = self.transport.attached.get(peer)
         host = "" if link is None else link.lane_set.host
+        if is_loopback(host):  # the kernel sees only the near end of a tunnel
+            return peers.contacts[peer].rtt.minimum
         infos = [tcp.tcp_info(sock.fileno()) for sock, address, _ in tcp.connections() if address[0] == host]
         return min([peers.contacts[peer].rtt.minimum, *(info.min_rtt_us / 1e6 for info in infos if info)])
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import zmq
 
 from frogzmq.addresses import is_local_network, tcp_endpoint
-from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, host_of
+from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, host_of, is_loopback
 from frogzmq.daemon.transport.aes_chunks import AesChunk
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.settings import TransportSettings
@@ -23,6 +23,7 @@ from frogzmq.daemon.transport.sockets import (
     writable,
 )
 from frogzmq.platform import tcp
+from frogzmq.platform.network import netns_id
 from frogzmq.wire import frames as codec
 from frogzmq.wire.messages.base import Identity
 
@@ -98,6 +99,8 @@ class AesSender:
             link.fallback_reason = f"{identity.name} and this machine do not both support the AES port"
         elif endpoint.startswith(RELAY_SCHEME):
             link.fallback_reason = "the connection is relayed"
+        elif is_loopback(host) and identity.netns not in ("", netns_id()):
+            link.fallback_reason = "the connection is tunneled"
         elif not is_local_network(host):
             link.fallback_reason = f"{host} is not a LAN address"
         else:

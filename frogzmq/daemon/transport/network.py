@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import AMPLE_BPS, address_of
+from frogzmq.core.connections.contact import AMPLE_BPS, address_of, is_loopback
 from frogzmq.core.events import LinkReceived
 from frogzmq.daemon.bandwidth.compression import (
     MIN_FAST_LINK_CHUNK_BYTES,
@@ -173,6 +173,9 @@ class PeerNetwork:
         if self.fast_link.compresses and is_remote and header.size >= MIN_FAST_LINK_CHUNK_BYTES:
             return True
         rate = self.core.me.uplink or self.core.measured_uplink
+        if link is not None and link.encrypted and is_loopback(host):  # the kernel cannot measure a tunnel
+            contact = self.core.peers.contacts.get(peer)
+            return is_slow_link(self.core.me.uplink, contact.rtt.minimum if contact else 0.0)
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:

@@ -313,7 +313,9 @@ def linked_sender(
     port = listener(context)
     number = port.bind_to_random_port("tcp://127.0.0.1")
     sender.lanes.add_link(
-        "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, **identity_fields})
+        "link",
+        "tcp://127.0.0.1:1",
+        IDENTITY.model_copy(update={"netns": "", "bulk_port": number, **identity_fields}),
     )
     return sender, port
 
@@ -328,7 +330,9 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     assert not sender.send(0), "the port's address is not known yet"
     number = free_port()
     sender.lanes.add_link(
-        "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, modes: True})
+        "link",
+        "tcp://127.0.0.1:1",
+        IDENTITY.model_copy(update={"netns": "", "bulk_port": number, modes: True}),
     )
     assert not sender.send(0), "nothing is listening on the port yet"
     port.bind(f"tcp://127.0.0.1:{number}")
@@ -344,7 +348,9 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
         assert len(payload) == len(PAYLOAD) + 16
         assert decrypt_chunk(payload, announcement.key, expected) == PAYLOAD
     sender.lanes.add_link(
-        "link", "tcp://127.0.0.1:1", IDENTITY.model_copy(update={"bulk_port": number, modes: True})
+        "link",
+        "tcp://127.0.0.1:1",
+        IDENTITY.model_copy(update={"netns": "", "bulk_port": number, modes: True}),
     )  # A repeated handshake changes nothing.
     assert sender.lanes.link_status("link") == {
         "at": f"tcp://127.0.0.1:{number}",
@@ -458,6 +464,7 @@ def test_connection_survives_a_receiver_that_does_not_read_for_ten_seconds(conte
         ("tcp://10.0.0.1:29650", 0, "node-a and this machine do not both support the AES port"),
         ("ipc:///run/v1", 7, "the connection is relayed"),
         ("socks://127.0.0.1:40000/secret", 7, "the connection is relayed"),
+        ("tcp://127.0.0.1:40001", 7, "is tunneled"),
         ("tcp://8.8.8.8:29650", 7, "is not a LAN address"),
         ("tcp://[2001:4860:4860::8888]:29650", 7, "is not a LAN address"),
     ],
