@@ -60,6 +60,8 @@ class LocalEnvironment(WireModel):
     editables: list[EditableProject] = Field(default=[])
     names: dict[str, Name] = Field(default={})  #: The packages at paths that the requirements do not name.
     versions: dict[Name, Name] = Field(default={})  #: Of the conda packages in the requirements.
+    frameworks: dict[Name, Name] = Field(default={})
+    """Their version specifiers, for a worker that lacks the first one, whose command the job runs."""
 
 
 class SweepLine(WireModel):
@@ -522,6 +524,10 @@ class WorkerStatus(WireModel):
     health: Text = ""  #: Why it or its devices are set aside, and for how long; empty if none is.
     polled_by: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)] | None = None
     """The workers that ask it for queued jobs. None if it has just started, or if there are too many."""
+    gpu_problem: Text = ""  #: Why it does not use the GPUs that its driver lists; empty if it does.
+    port: U63 = 0  #: The TCP port of its peer.
+    direct_links: Annotated[dict[HexId, bool], Field(max_length=limits.JOB_WORKERS)] = Field(default={})
+    """For the machines that its peer has tried to reach: whether they have a link that needs no relay."""
 
 
 class LogReply(WireModel):

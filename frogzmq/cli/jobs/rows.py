@@ -63,7 +63,7 @@ def job_row(job: Job) -> Row:
 
 
 def worker_row(machine: Machine, answer: WorkerStatus | Absence) -> Row:
-    names = ("version", "devices", "memory_bytes", "free_disk_bytes", "is_set_aside", "health")
+    names = ("version", "devices", "memory_bytes", "free_disk_bytes", "is_set_aside", "health", "gpu_problem")
     row: dict[str, Any] = {"name": machine.name, "peer": machine.peer}
     if isinstance(answer, Absence):
         facts = dict.fromkeys((*names, "jobs", "free_devices"))

@@ -1,4 +1,4 @@
-"""Explains why workers or their GPUs stay unused, for ``frogzmq jobs``. This module does no I/O."""
+"""Explains why workers or their GPUs stay unused. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -25,9 +25,20 @@ def explain_idle_workers(answers: Mapping[Machine, WorkerStatus | Absence], jobs
     return list(dict.fromkeys(notes))
 
 
+def gpu_warnings(answers: Mapping[Machine, WorkerStatus | Absence], machines: list[Machine]) -> list[str]:
+    """Return a warning for each of the ``machines`` that cannot use its GPUs."""
+    return [
+        f"warning: {machine.name}: {answer.gpu_problem}"
+        for machine, answer in answers.items()
+        if machine in machines and isinstance(answer, WorkerStatus) and answer.gpu_problem
+    ]
+
+
 def _about_worker(
     machine: Machine, status: WorkerStatus, keepers: Mapping[Machine, WorkerStatus]
 ) -> Iterator[str]:
+    if status.gpu_problem:
+        yield status.gpu_problem
     if status.health:
         yield status.health
     for index, device in enumerate(status.devices or ()):

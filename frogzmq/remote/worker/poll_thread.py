@@ -7,15 +7,20 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.client.machines import read_machines
+from frogzmq.client.machines import list_machines
+from frogzmq.client.peer_query import read_snapshot
+from frogzmq.client.snapshot import PeerSnapshot
+from frogzmq.core.connections.contact import State
 from frogzmq.errors import FrogError, ServiceUnavailable
 from frogzmq.remote.channel import WorkerChannel
 from frogzmq.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, PollSchedule
 from frogzmq.remote.worker.polling import Poller
 from frogzmq.remote.worker.service import Worker
 from frogzmq.types import PeerId
+from frogzmq.wire import limits
 from frogzmq.wire.launch import PollReply
 
 logger = logging.getLogger(__name__)
@@ -60,7 +65,11 @@ class PollThread:
 
     def _poll(self, channel: WorkerChannel) -> None:
         asked_at = time.monotonic()
-        known = read_machines(self._runtime_dir())[0]
+        snapshot = None
+        with suppress(FrogError):
+            snapshot = read_snapshot(self._runtime_dir())
+            self._note_links(snapshot)
+        known = list_machines(self._runtime_dir(), snapshot)
         machines = {machine.peer: machine for machine in known if not machine.is_local}
         connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]
         needed = self._poller.begin({peer: machine.name for peer, machine in machines.items()})
@@ -79,6 +88,13 @@ class PollThread:
             elif isinstance(result, ServiceUnavailable):
                 replies[peer] = PollReply(jobs=[])
         self._poller.end(replies, asked_at)
+
+    def _note_links(self, snapshot: PeerSnapshot) -> None:
+        tried = [link for link in snapshot.links if link.peer and (link.tried or link.state != State.DIALING)]
+        self._worker.port = snapshot.listener.port
+        self._worker.direct_links = {
+            link.peer: link.way in ("direct", "called") for link in tried[: limits.JOB_WORKERS]
+        }
 
     def _ask(self, channel: WorkerChannel, peer: PeerId, key: str) -> PollReply | FrogError:
         try:

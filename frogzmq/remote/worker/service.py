@@ -67,6 +67,8 @@ class Worker:
         self.policy = policy
         self.context = context
         self.names: Mapping[PeerId, str] = {}
+        self.port = 0
+        self.direct_links: dict[PeerId, bool] = {}
         self.new_pollers: set[PeerId] = set()
         self._changed = context.changed
         self._directory = directory
@@ -205,6 +207,9 @@ class Worker:
                 is_set_aside=MACHINE in self.occupancy.set_aside(),
                 health=self.occupancy.describe_health(),
                 polled_by=self._queue.polled_by(),
+                gpu_problem=self.context.resources.accelerators.problem,
+                port=self.port,
+                direct_links=self.direct_links,
             )
 
     def _require_allowed(self, key: str, action: str) -> None:
@@ -535,7 +540,7 @@ def _is_selected(spec: JobSpec, only: str | None) -> bool:
 def _fit(rows: Iterable[ModelT]) -> list[ModelT]:
     """Return the first rows that fit into a reply."""
     kept: list[ModelT] = []
-    remaining = BODY_BYTES - 8 * limits.TEXT_CHARS
+    remaining = BODY_BYTES - 12 * limits.TEXT_CHARS
     for row in islice(rows, limits.LISTED_JOBS):
         remaining -= len(row.model_dump_json().encode()) + 1
         if remaining < 0:

@@ -7,9 +7,11 @@ import time
 from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.display import Display
+from frogzmq.remote.launcher.idle_workers import gpu_warnings
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.launcher.placement import Demand, Placement, is_available, place
 from frogzmq.remote.launcher.recording import Recorder
+from frogzmq.remote.launcher.relaying import relay_warning
 from frogzmq.remote.launcher.session.conclusion import Conclusion, Destinations, follow
 from frogzmq.remote.launcher.session.session import Session
 from frogzmq.remote.launcher.session.watch import DirectLaunch, Watch
@@ -59,7 +61,10 @@ class DirectStart:
     def run(self, specs: list[JobSpec], size: int, display: Display) -> int:
         [spec] = specs
         cluster, placement, options = self._cluster, self._placement, self._options
-        for note in (*placement.notes, _describe_kind(self._contents, self._demand, placement, options)):
+        relaying = relay_warning(self.answers, placement.accepting, cluster.calls.me.peer)
+        notes = [*placement.notes, *gpu_warnings(self.answers, placement.accepting), relaying]
+        notes.append(_describe_kind(self._contents, self._demand, placement, options))
+        for note in filter(None, notes):
             display.say(note)
         names = ", ".join(machine.name for machine in placement.accepting)
         display.say(f"Starting job {spec.full_name} on {names}, with {format_bytes(size)} of files.")
@@ -67,17 +72,17 @@ class DirectStart:
         launch = DirectLaunch(spec, placement.accepting, adds_machines=spec.elastic and options.is_all)
         session = Session(Watch(cluster, info, self.answers, launch=launch), display)
         with session.interrupts.catching():
-            return _detach(session) if options.detach else follow(session, Destinations())
+            return _detach(session, bool(relaying)) if options.detach else follow(session, Destinations())
 
 
-def _detach(session: Session) -> int:
+def _detach(session: Session, is_relay: bool) -> int:
     """Wait until the job no longer needs this machine, or has ended."""
     display = session.display
     for [job] in session.polls():
         if not session.is_done and session.supervisors[job.id].is_independent:
             Recorder(session.cluster, display.say).record([job])
             runs_here = any(machine.is_local for machine in job.last_seen)
-            offline = "" if runs_here else ", so this machine can go offline"
+            offline = "" if runs_here or is_relay else ", so this machine can go offline"
             display.say(f"The workers have all files{offline}.")
             session.show_detached()
             return 0

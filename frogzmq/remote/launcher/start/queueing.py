@@ -12,8 +12,10 @@ from frogzmq.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.remote.launcher.contents import Contents
 from frogzmq.remote.launcher.display import Display
 from frogzmq.remote.launcher.history import RunRecord, launch_id
+from frogzmq.remote.launcher.idle_workers import gpu_warnings
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.placement import QueuePlacement, place_in_queue
+from frogzmq.remote.launcher.relaying import relay_warning
 from frogzmq.remote.launcher.session.conclusion import Destinations, follow
 from frogzmq.remote.launcher.session.session import Session
 from frogzmq.remote.launcher.session.watch import Watch
@@ -67,7 +69,9 @@ class QueuedStart:
     def run(self, specs: list[JobSpec], size: int, display: Display) -> int:
         cluster, placement, plan = self._cluster, self._placement, self._plan
         keeper = placement.keeper
-        for note in (*placement.notes, _describe(specs, size)):
+        relaying = relay_warning(self.answers, placement.addressed, cluster.calls.me.peer)
+        notes = [*placement.notes, *gpu_warnings(self.answers, placement.addressed), relaying]
+        for note in filter(None, [*notes, _describe(specs, size)]):
             display.say(note)
         preflight.check_processes(specs[0], self.answers, display.say)
         keys = [machine.key for machine in placement.addressed]
@@ -88,6 +92,8 @@ class QueuedStart:
                 if self._options.retries:
                     display.say(_set_up_backup(session, placement, launches))
                 offline = "so it must stay online" if keeper.is_local else "so this machine can go offline"
+                if relaying and not keeper.is_local:
+                    offline = "but this machine must stay online as a relay"
                 display.say(f"{keeper} keeps the queue and has all files, {offline}.")
             if self._options.detach and not session.stopper:
                 session.show_detached()
