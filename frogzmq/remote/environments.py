@@ -31,6 +31,7 @@ from frogzmq.remote.concurrency import KeyLocks
 from frogzmq.remote.dependencies import installer, reader
 from frogzmq.remote.dependencies.adaptation import adapt, for_this_machine, warnings_about
 from frogzmq.remote.dependencies.commands import how_to_add
+from frogzmq.remote.dependencies.frameworks import with_frameworks
 from frogzmq.remote.dependencies.installed import Installed
 from frogzmq.remote.dependencies.installer import Canceled
 from frogzmq.remote.dependencies.projects import requirement_fields
@@ -92,6 +93,8 @@ def prepare(  # noqa: PLR0913  the options are keyword-only
     """
     root, cache_dir = root.resolve(), cache_dir.absolute()
     wanted = for_this_machine(reader.read(root, script, local))
+    if local and local.frameworks:
+        wanted = with_frameworks(wanted, local.frameworks, base or Installed.of_this_process())
     if not wanted.dependencies and not wanted.editables:
         return Path(sys.executable)
     base, sources = base or Installed.of_this_process(), _Sources(root, [root / name for name in data])

@@ -9,6 +9,7 @@ from packaging.utils import canonicalize_name
 
 from frogzmq.errors import ConfigError
 from frogzmq.local_launcher.scripts import find_command, refuse_interpreter
+from frogzmq.remote.dependencies.frameworks import framework_versions
 from frogzmq.remote.dependencies.installed import Installed
 from frogzmq.remote.dependencies.requirements import Requirements
 
@@ -19,6 +20,17 @@ def own_modules(command: str, wanted: Requirements) -> list[tuple[str, str]]:
         if match := re.search(rf"(?m)^{re.escape(command)}\s*=\s*([\w.]+)", project.entry_points):
             return [(match[1], directory) for directory in project.paths or ["."]]
     return []
+
+
+def frameworks_for(command: str, wanted: Requirements) -> dict[str, str]:
+    """Return the ``LocalEnvironment.frameworks``, if a framework that is not listed has the command."""
+    entry = find_command(command)
+    if entry is None or entry.dist is None or own_modules(command, wanted):
+        return {}
+    name, versions = canonicalize_name(entry.dist.name), framework_versions(Installed.of_this_process())
+    if name not in versions.keys() - {"torch", *(item.name for item in wanted.dependencies)}:
+        return {}
+    return {name: versions[name], **versions}
 
 
 def check_command(command: str, wanted: Requirements, report: Callable[[str], None]) -> None:

@@ -12,7 +12,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.local_launcher.scripts import names_command, require_python_script
 from frogzmq.remote import huggingface, project
 from frogzmq.remote.dependencies.checking import Needs, check_dependencies
-from frogzmq.remote.dependencies.commands import check_command, own_modules
+from frogzmq.remote.dependencies.commands import check_command, frameworks_for, own_modules
 from frogzmq.remote.dependencies.local_indexes import report_local_indexes
 from frogzmq.remote.launcher import preflight
 from frogzmq.remote.launcher.elasticity import find_elastic_api
@@ -183,7 +183,11 @@ def _check_program(request: CommandLine, shipped: Shipped, report: Report) -> _P
         [script] = _entry_points(request, shipped)
         return _Program([script], script, _check_requirements(shipped, shipped.root / script, report))
     needs = _check_requirements(shipped, None, report)
-    check_command(request.script, needs.requirements, report)
+    if frameworks := frameworks_for(request.script, needs.requirements):
+        local = needs.local_environment or LocalEnvironment()
+        needs = needs._replace(local_environment=local.model_copy(update={"frameworks": frameworks}))
+    else:
+        check_command(request.script, needs.requirements, report)
     modules = own_modules(request.script, needs.requirements)
     paths = [path for name, directory in modules for path in module_files(name, PurePosixPath(directory))]
     return _Program([path for path in paths if path in shipped], "", needs)
