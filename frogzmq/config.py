@@ -103,6 +103,14 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "can stop such a job.",
         "none",
     ),
+    "FROGZMQ_LOGIN_VARIABLES": (
+        "The variables that a worker has taken from its owner's login. `frogzmq add` sets this.",
+        "none",
+    ),
+    "FROGZMQ_SERVICE_HOSTS": (
+        "The file that lists the machines on which a systemd unit runs. `frogzmq service install` sets this.",
+        "none",
+    ),
     "FROGZMQ_QUEUED_JOB": (
         "The full name of a queued job. Workers set this. It is put before any job name that the script "
         "chooses, so that the processes of two queued jobs never join each other.",

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.commands import EXIT_CHECK_FAILED, print_note
+from frogzmq.config import environment
+from frogzmq.errors import ConfigError
+from frogzmq.files import expand_path
 from frogzmq.fleet import UPGRADE_TIMEOUT_S
 from frogzmq.text import format_bytes
 
@@ -27,17 +31,30 @@ Timeout = Annotated[
 ]
 
 
-def add(
+def add(  # noqa: PLR0913, PLR0917  these are the command's options
     targets: Annotated[
         list[str],
         typer.Argument(metavar="USER@HOST...", help="The machines, as you name them to ssh."),
     ],
+    port: Annotated[
+        int | None, typer.Option("-p", "--port", min=1, max=65535, help="The SSH port, as for ssh.")
+    ] = None,
+    identity: Annotated[
+        Path | None, typer.Option("-i", "--identity", metavar="FILE", help="The private key, as for ssh.")
+    ] = None,
+    jump: Annotated[
+        str | None, typer.Option("-J", "--jump", metavar="USER@HOST", help="The jump host, as for ssh.")
+    ] = None,
+    address: Annotated[
+        str,
+        typer.Option(metavar="HOST:PORT", help="An address that is mapped to the machine's TCP port 29650."),
+    ] = "",
     python: Annotated[
         str,
         typer.Option(
             metavar="PATH",
             help="The interpreter on those machines, such as that of an environment with torch. Default: "
-            "the one that runs frogzmq there, else python3.",
+            "the one that runs frogzmq there, else the python3 of your login there.",
         ),
     ] = "",
     allow: Annotated[
@@ -55,12 +72,22 @@ def add(
 
     The machines get this machine's build, and keep their own torch. One that was set up by hand is adopted,
     and upgraded once its jobs have ended. The command never runs sudo, and repeating it is safe.
+    -p, -i and -J are remembered. If only SSH reaches a machine, this machine keeps a tunnel to it.
 
     The exit code is 1 unless all machines are ready.
     """
     from frogzmq.fleet.add import add as add_machines
+    from frogzmq.ssh.destination import Destination
 
-    machines = add_machines(runtime, targets, python, allow or [], hours, timeout, print_note, now=now)
+    key_file = str(expand_path(identity, environment(), "-i").absolute()) if identity else None
+    if key_file and not Path(key_file).is_file():
+        raise ConfigError(f"-i: There is no file {key_file}. Name your private key, as for ssh.")
+    destinations = [
+        Destination(target=name, port=port, identity_file=key_file, jump=jump) for name in targets
+    ]
+    machines = add_machines(
+        runtime, destinations, python, allow or [], hours, timeout, print_note, now=now, address=address
+    )
     _print_results(machines)
 
 
@@ -96,6 +123,8 @@ def _print_results(machines: list[Participant]) -> None:
         if worker := machine.worker:
             hardware = f"{describe_devices(worker.model_dump())}, {format_bytes(worker.memory_bytes)} of RAM"
             machine.result += f"\nWorker {worker.name}: {hardware}. {machine.test_result}".rstrip()
+            if worker.gpu_problem:
+                machine.result += f"\nwarning: {worker.gpu_problem}"
     print(summarize(machines))
     if any(machine.error for machine in machines):
         raise typer.Exit(EXIT_CHECK_FAILED)

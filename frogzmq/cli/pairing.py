@@ -37,6 +37,8 @@ from frogzmq.keys.known_hosts import (
     valid_endpoints,
 )
 from frogzmq.remote.worker.settings import withdraw_revoked
+from frogzmq.ssh.logins import read_logins, set_tunnel
+from frogzmq.ssh.tunnel import Tunnel
 from frogzmq.wire import limits
 
 CONNECT_TIMEOUT_S = 25.0  # how long `join` waits for the two peers to connect after pairing
@@ -108,18 +110,26 @@ def deny(runtime: Path | None, target: str, *, everywhere: bool) -> None:
 
 
 def forget(runtime: Path | None, target: str) -> None:
-    """Remove a machine from the known hosts of all machines. It must be disconnected or denied."""
+    """Remove a machine from the known hosts of all machines. It must be disconnected, denied or tunneled."""
     machine, query_error = _resolve_other_machine(runtime, target, "forget")
-    if machine.connected and not (machine.host and machine.host.blocked):
+    directory, hosts = locate_peer_files(runtime)
+    login = read_logins(state_dir(directory)).get(machine.key)
+    tunnel = Tunnel(directory, login) if login and login.tunnel else None
+    if machine.connected and not tunnel and not (machine.host and machine.host.blocked):
         raise ConfigError(
             f"{machine} is running, so it was not removed. Stop its peer first (`frogzmq peer --stop` "
             f"there), or lock it out with `frogzmq deny --everywhere {machine.peer}`."
         )
-    with locate_peer_files(runtime)[1].edit() as contents:
+    with hosts.edit() as contents:
         row = _entry(contents, machine)
         row.set_forgotten(True)
     consequence = "It stays denied." if row.blocked else "It can join again with a new invite token."
     print(f"Removed {machine} from the known hosts of all machines. {consequence}")
+    if tunnel:
+        set_tunnel(state_dir(directory), machine.key, "")
+        if query_error:  # otherwise the peer does that
+            tunnel.close()
+        print("Its SSH tunnel ends. If its worker still runs, `frogzmq service uninstall` there stops it.")
     _explain_replication(query_error)
 
 

@@ -13,14 +13,25 @@ from frogzmq.cli import worker as worker_commands
 from frogzmq.client.peer_query import PeerQuery
 from frogzmq.commands import EXIT_CHECK_FAILED, new_app, print_note
 from frogzmq.compat import module_command
-from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, state_dir
+from frogzmq.config import (
+    SOCKET_NAME,
+    environment,
+    load_config,
+    locate_runtime_dir,
+    mutable_environment,
+    runtime_dir,
+    state_dir,
+)
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import expand_path, explain_os_errors, write_atomic
-from frogzmq.fleet import systemd
+from frogzmq.fleet import service_hosts, systemd
+from frogzmq.fleet.login_shell import worker_variables
+from frogzmq.fleet.service_hosts import ServiceHosts
 from frogzmq.fleet.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
 from frogzmq.platform import local_socket, processes
 from frogzmq.platform.files import current_user, make_private_dir
 from frogzmq.remote.worker.settings import Policy, describe_allowed
+from frogzmq.runtime.directories import machine_name
 from frogzmq.runtime.upgrade import has_worker
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.reports import printable
@@ -81,17 +92,23 @@ def install(
         raise ConfigError("--allow and --hours configure the worker. Add --worker to install it.")
     settings = _settings_file(config)
     load_config(settings)  # report mistakes here, not in the journal
-    units = _unit_texts(_service_variables(settings, runtime), worker)
+    variables = _service_variables(settings, runtime)
+    units: service_hosts.Services = {UNIT_NAME: {}}
+    if worker:
+        units[WORKER_UNIT_NAME] = worker_variables(environment())
+    texts = [
+        _unit_text(unit, {**variables, **own}) for unit, own in units.items()
+    ]  # this also checks the values
     if dry_run:
-        print("\n".join(units.values()), end="")
+        print("\n".join(texts), end="")
         return
     if problem := systemd.unavailable_reason():
         raise ConfigError(problem)
     directory = runtime_dir(explicit=runtime)  # raises if it is unusable
     if worker:
         worker_commands.configure(directory, allow or [], hours)
-    for unit, text in units.items():
-        _write_unit(unit_path(unit), text)
+    _install_units(state_dir(directory), units, variables)
+    for unit in units:
         used = f"the settings in {settings}" if settings else "default settings"
         print(f"Installed {unit_path(unit)} with {used}.")
     systemctl("daemon-reload")
@@ -102,7 +119,7 @@ def install(
         _start_with_worker(runtime)
         return
     _start(runtime)
-    if os.path.lexists(unit_path(WORKER_UNIT_NAME)):
+    if _is_installed(WORKER_UNIT_NAME):
         print("The worker's service was not changed. To update it too, add --worker.")
 
 
@@ -113,9 +130,9 @@ def uninstall(
 ) -> None:
     """Stop and remove the services. This machine's key, known hosts and settings are kept."""
     named = [WORKER_UNIT_NAME] if worker else [WORKER_UNIT_NAME, UNIT_NAME]
-    units = [unit for unit in named if os.path.lexists(unit_path(unit))]
+    units = [unit for unit in named if _is_installed(unit)]
     if not units:
-        print(f"The service is not installed: there is no {unit_path(named[-1])}.")
+        print("The service is not installed on this machine.")
         return
     reachable = not systemd.unavailable_reason()
     if reachable and not force:
@@ -123,8 +140,7 @@ def uninstall(
     for unit in units:
         if reachable:
             systemctl("stop", unit)
-            systemctl("disable", unit)
-        _remove_unit(unit_path(unit))
+        _uninstall_unit(unit, reachable)
     if not reachable:
         print(
             "systemd could not be reached. If the service is still running, log in directly and run "
@@ -148,7 +164,7 @@ def status(
     units = [WORKER_UNIT_NAME] if worker else [UNIT_NAME, WORKER_UNIT_NAME]
     for unit in units:
         name = short_name(unit)
-        if not os.path.lexists(unit_path(unit)):
+        if not _is_installed(unit):
             print(f"{name} is not installed.")
             continue
         if problem := systemd.unavailable_reason():
@@ -167,6 +183,15 @@ def run(
     ] = False,
 ) -> None:
     """Run the peer as soon as no other peer is running. This is the command that systemd starts."""
+    if path := environment().get(systemd.HOSTS_VARIABLE):
+        unit = WORKER_UNIT_NAME if worker else UNIT_NAME
+        variables = service_hosts.own_variables(Path(path), state_dir(_directory()), unit)
+        if variables is None:
+            print_note(
+                "This service is for other machines. To run it here too, use `frogzmq service install`."
+            )
+            raise typer.Exit(systemd.EXIT_OTHER_MACHINE)
+        mutable_environment().update(variables)
     if worker:
         _run_worker()
         return
@@ -181,17 +206,39 @@ def run(
 
 
 # ------------------------------------------------------------------------------------- the unit file
-def _unit_texts(variables: dict[str, str | None], worker: bool) -> dict[str, str]:
+def _unit_text(unit: str, variables: dict[str, str | None]) -> str:
     # -P: a file such as ~/random.py must not be imported. sys.executable is not resolved, because a virtual
     # environment's python is a symbolic link that leads out of the environment.
     command = [*module_command("frogzmq"), "service", "run"]
-    units = {UNIT_NAME: systemd.unit_text(command, variables)}
-    if worker:
-        env = environment()
-        names = filter(systemd.WORKER_VARIABLE.fullmatch, sorted(env))
-        variables = variables | {name: env[name] for name in names}
-        units[WORKER_UNIT_NAME] = systemd.unit_text([*command, "--worker"], variables, WORKER_UNIT_NAME)
-    return units
+    if unit == WORKER_UNIT_NAME:
+        command.append("--worker")
+    return systemd.unit_text(command, variables, unit)
+
+
+def _is_installed(unit: str) -> bool:
+    state = state_dir(_directory())
+    return os.path.lexists(unit_path(unit)) and unit in ServiceHosts.read(state).of_machine(state)
+
+
+def _install_units(state: Path, units: service_hosts.Services, variables: dict[str, str | None]) -> None:
+    """Write the units with the variables on which their machines agree. `service run` sets the others."""
+    with service_hosts.editing(state) as hosts:
+        hosts.machines[machine_name()] = hosts.of_machine(state) | units
+        for unit, own in units.items():
+            agreed = set(own.items()).intersection(*(other.items() for other in hosts.of_others(state, unit)))
+            _write_unit(unit_path(unit), _unit_text(unit, variables | dict(sorted(agreed))))
+
+
+def _uninstall_unit(unit: str, has_systemd: bool) -> None:
+    state = state_dir(_directory())
+    with service_hosts.editing(state) as hosts:
+        hosts.machines.setdefault(machine_name(), hosts.of_machine(state)).pop(unit, None)
+        if hosts.of_others(state, unit):
+            print(f"Removed {short_name(unit)} here. Its file stays for the machines that share it.")
+            return
+        if has_systemd:
+            systemctl("disable", unit)
+        _remove_unit(unit_path(unit))
 
 
 def _settings_file(explicit: Path | None) -> Path | None:

@@ -113,6 +113,7 @@ class GroupSummary(ReportModel):
 
 
 class Listener(ReportModel):
+    bind: str = "*"
     port: int
     bulk_port: int
     encrypted: bool

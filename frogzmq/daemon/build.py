@@ -26,6 +26,7 @@ from frogzmq.daemon.discovery.guests import Guests
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.discovery.names import MachineNames
+from frogzmq.daemon.discovery.tunnels import Tunnels
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.loop import Loop, PeriodicTask
 from frogzmq.daemon.monitoring.event_log import EventFile, EventLog
@@ -119,6 +120,7 @@ class Peer:
         addresses = AddressWatcher(driver, transport, lambda: self._names.with_current_name(identity()))
         tasks: list[PeriodicTask] = [
             hosts,
+            self._build_tunnels(hosts),
             addresses,
             PathCheck(network, ranks),
             CallServer(network, ranks),
@@ -141,7 +143,10 @@ class Peer:
         for endpoint in seeds:
             driver.execute(core.add_seed(endpoint, clock()))
         recovery.run(clock())
-        me = core.me
+        self._log_ready(core.me)
+
+    @staticmethod
+    def _log_ready(me: Identity) -> None:
         log.info(
             "Peer %s (%s) is ready. Endpoints: %s; local endpoint: %s",
             me.name,
@@ -185,6 +190,11 @@ class Peer:
         self._names = MachineNames(hosts)
         hosts.run(self.driver.clock())
         return hosts
+
+    def _build_tunnels(self, hosts: KnownHostsSync) -> Tunnels:
+        tunnels = Tunnels(self._claim, hosts)
+        self._cleanups.insert(0, tunnels.close)  # last, because the transport's final messages need them
+        return tunnels
 
     def _build_guests(self, ephemeral: bool) -> Guests:
         guests = Guests(self.network, self.ranks)

@@ -11,22 +11,27 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from frogzmq.addresses import as_endpoint
+from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.client.machines import find_allowable
 from frogzmq.client.peer_query import PeerQuery, ensure_persistent_peer
 from frogzmq.compat import module_command
 from frogzmq.config import runtime_dir, state_dir
+from frogzmq.core.connections.contact import is_loopback
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.fleet import bundle, ssh
+from frogzmq.fleet import bundle, routes
 from frogzmq.fleet.agent import Command, trust
-from frogzmq.fleet.installation import find_installed, run
-from frogzmq.fleet.logins import Login, read_logins
+from frogzmq.fleet.installation import run
 from frogzmq.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, roll_out
 from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.remote.dependencies.frameworks import framework_versions
+from frogzmq.remote.dependencies.installed import Installed
 from frogzmq.remote.hours import parse_hours
 from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Machine
+from frogzmq.ssh.destination import Destination
+from frogzmq.ssh.logins import Login, find_login, read_logins
+from frogzmq.ssh.tunnel import Tunnel
 from frogzmq.wire.launch import WorkerStatus
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
@@ -34,7 +39,6 @@ from frogzmq.wire.messages.base import Identity
 CONNECT_TIMEOUT_S = 60.0
 TEST_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 0.5
-FRAMEWORKS = ("torch", "transformers", "accelerate", "peft", "trl", "lightning")
 _TEST_SCRIPT = """\
 import torch
 import torch.distributed as dist
@@ -48,7 +52,7 @@ print(f"The test job passed with torch {torch.__version__}.")
 
 def add(
     runtime: Path | None,
-    targets: list[str],
+    targets: list[Destination],
     python: str,
     allowed: list[str],
     hours: str | None,
@@ -56,10 +60,14 @@ def add(
     report: Callable[[str], None],
     *,
     now: bool,
+    address: str,
 ) -> list[Participant]:
     """Add the machines at the SSH destinations ``targets``, and return what has happened to each."""
     for target in targets:
-        ssh.check_target(target)
+        target.check()
+    if address and len(targets) > 1:
+        raise ConfigError("--address belongs to one machine. Add the others in separate commands.")
+    endpoint = as_endpoint(address, DEFAULT_PORT) if address else ""
     if not python.isprintable():
         raise ConfigError(f"--python {python!r} contains a line break or a control character.")
     hours = None if hours is None else parse_hours(hours)
@@ -68,41 +76,44 @@ def add(
     guests = [
         {"key": other.key, "name": other.name, "addresses": []} for other in others if not other.is_local
     ]
-    known = {login.target: login.python for login in read_logins(state_dir(directory)).values()}
+    logins = {
+        target.target: find_login(state_dir(directory), target)
+        or Login(key="", python="", **target.model_dump())
+        for target in targets
+    }
     packed, libraries = bundle.pack(), _libraries()
 
     def check(machine: Participant) -> None:
-        known_python = "" if python else known.get(machine.name, "")
+        known_python = "" if python else logins[machine.name].python
         options = bundle.Options(is_explicit=bool(python), known_python=known_python, libraries=libraries)
         machine.start_agent(packed, options)
         machine.check(Command.ADD)
 
     exit_cleanly_on_signals()
     retry = "correct this, and run `frogzmq add` again"
-    machines = [Participant(target, retry, report) for target in dict.fromkeys(targets)]
+    machines = [Participant(target, retry, report) for target in logins]
     with ExitStack() as stack:
         local = _local_if_outdated(directory, stack, report)
         for machine in machines:
             stack.enter_context(closing(machine))
-            machine.log_in(machine.name, python or "python3")
+            machine.log_in(logins[machine.name], python or "python3")
         for_all(machines, check)
         for machine in machines:
-            for_all([machine], partial(_remember, state_dir(directory)))
+            for_all([machine], partial(_remember, directory, logins[machine.name], endpoint))
         roll_out([*local, *machines], timeout_s, now=now)
-        for_all(machines, partial(_trust_machine, state_dir(directory)))
+        for_all(machines, partial(_trust_machine, state_dir(directory), endpoint))
         for_all(machines, partial(_introduce_self, runtime, guests, hours))
+    routes.connect(directory, machines)
     for_all(machines, partial(_test, runtime))
+    if any(machine.worker for machine in machines) and (warning := routes.check_relaying(directory)):
+        report(warning)
     return [*local, *machines]
 
 
 def _libraries() -> dict[str, str]:
-    """Return requirements for this machine's versions of the frameworks, without a suffix such as +cpu."""
-    requirements = {"torch": "torch"}
-    for name in FRAMEWORKS:
-        if installed := find_installed(name):
-            release = re.fullmatch(r"([\d.]+)(\+.*)?", installed.version)  # an index has no nightly builds
-            requirements[name] = f"{name}=={release[1]}" if release else name
-    return requirements
+    """Return requirements for this machine's versions of the frameworks."""
+    versions = {"torch": ""} | framework_versions(Installed.of_this_process())
+    return {name: name + specifier for name, specifier in versions.items()}
 
 
 def _local_if_outdated(directory: Path, stack: ExitStack, report: Callable[[str], None]) -> list[Participant]:
@@ -113,14 +124,19 @@ def _local_if_outdated(directory: Path, stack: ExitStack, report: Callable[[str]
     return []
 
 
-def _remember(state: Path, machine: Participant) -> None:
+def _remember(directory: Path, login: Login, endpoint: str, machine: Participant) -> None:
+    state = state_dir(directory)
     if machine.key == load_or_create(state).public:
         raise ConfigError(
             "That is this machine. To start its worker, run `frogzmq service install --worker`."
         )
     previous = read_logins(state).get(machine.key)
     is_tested = previous is not None and previous.is_tested and not machine.must_switch
-    Login(key=machine.key, target=machine.name, python=machine.python, is_tested=is_tested).save(state)
+    tunnel = previous.tunnel if previous and not endpoint else ""
+    fields = {"key": machine.key, "python": machine.python, "is_tested": is_tested, "tunnel": tunnel}
+    login.model_copy(update=fields).save(state)
+    if previous and endpoint:  # otherwise the tunnel's link could be taken for one to that address
+        Tunnel(directory, previous).close()
 
 
 def _introduce_self(
@@ -138,12 +154,16 @@ def _introduce_self(
     machine.call("admit", machines=[own, *guests], known=known, hours=hours)
 
 
-def _trust_machine(state: Path, machine: Participant) -> None:
+def _trust_machine(state: Path, endpoint: str, machine: Participant) -> None:
     other = Identity.model_validate(machine.call("identity"))
+    machine.listener = machine.call("listener")
     addresses = list(other.endpoints)
-    if addresses:  # behind a cloud's NAT, a machine does not know the address that SSH uses
-        with suppress(ConfigError):
-            addresses.append(as_endpoint(ssh.host_name(machine.name), int(addresses[0].rpartition(":")[2])))
+    host = read_logins(state)[machine.key].read_settings().get("hostname", "")
+    if endpoint:
+        addresses.insert(0, endpoint)
+    elif addresses and not is_loopback(host):
+        with suppress(ConfigError):  # behind a cloud's NAT, a machine does not know the address that SSH uses
+            addresses.append(as_endpoint(host, int(addresses[0].rpartition(":")[2])))
     trust(state, machine.key, other.name, addresses)
 
 
@@ -185,8 +205,8 @@ def _ask_worker(directory: Path, machine: Participant) -> WorkerStatus:
                 return answer
             if is_late:
                 raise PeerUnreachable(
-                    f"Its worker is installed, but cannot be used. {answer} One of the two machines must "
-                    "reach the other's TCP port 29650, or both a relay. Run `frogzmq doctor` on both."
+                    f"Its worker is installed, but cannot be used. {answer} Run `frogzmq doctor` on both "
+                    "machines."
                 )
             time.sleep(POLL_INTERVAL_S)
 

@@ -18,18 +18,20 @@ from typing import Any, Literal
 from pydantic import BaseModel, ValidationError
 
 import frogzmq
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.addresses import tcp_endpoint
+from frogzmq.client.peer_query import PeerQuery, read_snapshot
 from frogzmq.compat import StrEnum
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import write_atomic
-from frogzmq.fleet import systemd
+from frogzmq.fleet import login_shell, systemd
 from frogzmq.fleet.backup import Backup
 from frogzmq.fleet.daemons import Daemons, Launch, Role
 from frogzmq.fleet.installation import OTHER_COMMAND_TIMEOUT_S, Installation, describe, locked
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHost, KnownHosts, valid_endpoints
 from frogzmq.platform import files, processes
+from frogzmq.remote.accelerators import selects_devices
 from frogzmq.remote.worker.lock import LOCK_NAME, UPGRADE_LOCK_NAME
 from frogzmq.remote.worker.records import JobRecord
 from frogzmq.remote.worker.settings import SettingsFile, worker_dir
@@ -40,7 +42,8 @@ from frogzmq.wire.messages.pairing import HostRecord
 FIRST_PROTOCOL_WITH_DRAIN = 19
 # Variables that jobs probably need, unlike the many that a login shell sets.
 _JOB_VARIABLE = re.compile(
-    r"(HF|WANDB|MLFLOW|TORCH|PYTORCH|NCCL|OMP|AWS)_\w+|FROGZMQ_(?!CONFIG|RUNTIME_DIR)\w+|\w+_(TOKEN|KEY)"
+    r"(HF|WANDB|MLFLOW|TORCH|PYTORCH|NCCL|OMP|AWS)_\w+|\w+_(TOKEN|KEY)"
+    r"|FROGZMQ_(?!CONFIG|RUNTIME_DIR|LOGIN_VARIABLES)\w+"
 )
 
 
@@ -95,6 +98,7 @@ class Agent:
         self._journal = self._worker_dir / "upgrade.journal"
         self._needs_worker = False
         self._needs_service = False
+        self._worker_env: dict[str, str] | None = None  # set if an existing worker is set up again
         self._drain = ExitStack()
         self._step_lock = threading.Lock()
 
@@ -114,29 +118,62 @@ class Agent:
     def check(self, command: Command) -> dict[str, Any]:
         """Return this machine's key and interpreter, and whether it has to switch."""
         launches = self._daemons.launches()
-        self._check_switchable(launches)
+        self._check_switchable(launches, may_move=self._may_move)
+        service = self._daemons.installed_worker()
+        worker = service or launches.get(Role.WORKER)
         if command == Command.ADD:
             self._needs_worker = True
-            self._needs_service = self._should_install_service(launches.get(Role.WORKER))
+            can_have_service = self._can_have_service()
+            if service:  # its environment may also have been deleted
+                self._needs_service = not service.is_this_environment
+            else:
+                self._needs_service = can_have_service and self._can_become_service(worker)
         elif command == Command.UPGRADE and Role.WORKER not in launches:
             # A service returns after a reboot, so only its owner can have stopped it.
             self._needs_worker = bool(systemd.unavailable_reason()) or not systemd.is_lingering()
             if not self._needs_worker and not self._journal.exists():
                 self._notify("Its worker is stopped, and stays stopped. `frogzmq add` starts it.")
         is_missing = self._needs_worker and Role.WORKER not in launches
+        env = dict(environment())
+        if self._needs_worker or Role.WORKER in launches:
+            env = self._follow_login(worker)
+            if worker and (env != worker.env or self._needs_service):
+                self._worker_env = env
+                self._needs_service |= service is not None
+        must_switch = (
+            is_missing or self._needs_service or bool(self._worker_env) or self._is_outdated(launches)
+        )
+        if command == Command.ADD and not must_switch:
+            must_switch = self._daemons.has_new_gpus(env | launches[Role.WORKER].env)
         return {
             "key": load_or_create(self._state).public,
             "python": sys.executable,
             "has_worker": Role.WORKER in launches,
-            "must_switch": is_missing or self._needs_service or self._is_outdated(launches),
+            "must_switch": must_switch,
         }
 
-    def _check_switchable(self, launches: dict[Role, Launch]) -> None:
+    def _follow_login(self, worker: Launch | None) -> dict[str, str]:
+        """Return the variables that the worker should have, and say what the login changes."""
+        login, old = environment(), worker.env if worker else {}
+        new = login_shell.follow_login(old, login)
+        changes = []
+        for name in sorted(login_shell.followed_names(old) | login_shell.followed_names(login)):
+            if name not in new:
+                changes.append(f"no {name}")
+            elif new[name] != old.get(name):  # other values may contain a password
+                changes.append(f"{name}={new[name]}" if selects_devices(name) else name)
+            elif new[name] != login.get(name, new[name]):
+                self._notify(f"Its worker was started with another {name} than its login's, and keeps that.")
+        if changes:
+            self._notify(f"Its worker gets these settings of its login: {', '.join(changes)}.")
+        return new
+
+    def _check_switchable(self, launches: dict[Role, Launch], *, may_move: bool = False) -> None:
         if max(self._protocols().values(), default=0) > PROTOCOL:
             raise ConfigError("It runs a newer frogzmq. Install that on your own machine instead.")
         for role, launch in launches.items():
             is_service = self._daemons.is_service(role)
-            is_tied = is_service or (role is Role.WORKER and not self._may_move)
+            is_tied = (is_service or role is Role.WORKER) and not may_move
             if is_tied and not launch.is_this_environment:
                 remedy = "run `frogzmq service uninstall`" if is_service else "stop it"
                 raise ConfigError(
@@ -151,13 +188,9 @@ class Agent:
                         "Set its FROGZMQ_RUNTIME_DIR for SSH commands too, as at the top of ~/.bashrc."
                     )
 
-    def _should_install_service(self, worker: Launch | None) -> bool:
-        if not self._can_have_service():
-            return False
-        if self._daemons.is_service(Role.WORKER):  # its environment may have been deleted
-            return worker is None and os.path.dirname(sys.executable) not in Role.WORKER.read_unit()
+    def _can_become_service(self, worker: Launch | None) -> bool:
         needed = filter(_JOB_VARIABLE.fullmatch, worker.env if worker else [])
-        lost = sorted(name for name in needed if not systemd.WORKER_VARIABLE.fullmatch(name))
+        lost = sorted(name for name in needed if not login_shell.WORKER_VARIABLE.fullmatch(name))
         if lost:
             self._notify(
                 f"Its worker will not start at boot, because a service would lack {', '.join(lost)}. "
@@ -244,6 +277,8 @@ class Agent:
         old = self._begin_switch()
         backup = Backup(self._state, old.store)
         new = {role: Launch(env=launch.env) for role, launch in old.launches.items()}
+        if self._worker_env is not None:
+            new[Role.WORKER] = Launch(env=self._worker_env)
         if self._needs_worker or Role.WORKER in new:
             default = new.get(Role.WORKER) or Launch(env=dict(environment()))
             new = dict.fromkeys(Role, default) | new
@@ -290,6 +325,9 @@ class Agent:
             self._daemons.stop()
             self._installation.undo()
             backup.restore()
+            worker = old.launches.get(Role.WORKER)
+            if worker and not worker.is_this_environment and self._daemons.is_service(Role.WORKER):
+                self._daemons.install_services(old.launches)
             self._daemons.start(old.launches)
             files.remove(self._journal)
         except (FrogError, OSError) as error:
@@ -317,6 +355,13 @@ class Agent:
         with PeerQuery(self._daemons.directory) as peer:
             return peer.welcome.who.model_dump(mode="json")
 
+    def listener(self) -> str:
+        """Return the HOST:PORT at which sshd reaches the peer's encrypted port."""
+        listener = read_snapshot(self._daemons.directory).listener
+        host = listener.bind.strip("[]")
+        host = "127.0.0.1" if host in ("*", "0.0.0.0", "::") else host
+        return tcp_endpoint(host, listener.port).removeprefix("tcp://")
+
     def admit(self, machines: list[dict[str, Any]], known: list[str], hours: str | None) -> None:
         """Let ``machines`` run jobs, and add the ``known`` hosts, one of which may be needed as a relay."""
         hosts = [trust(self._state, **machine) for machine in machines]
@@ -327,7 +372,9 @@ class Agent:
                 settings.hours = hours
         with KnownHosts(self._state).edit() as stored:
             for record in map(HostRecord.model_validate_json, known):
-                if stored.find(record.key) is None:
+                if entry := stored.find(record.key):  # gossip does not add to a host's addresses
+                    entry.addresses = valid_endpoints([*entry.addresses, *record.endpoints])
+                else:
                     stored.entry(record.key, "over SSH").merge(record)
         self._link_command()
 

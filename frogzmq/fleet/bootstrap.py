@@ -20,6 +20,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.fleet import login_shell
 from frogzmq.fleet.bundle import WINDOWS_STEPS, Options, reply
 from frogzmq.fleet.installation import Installation, describe, find_installed, locked, run
 
@@ -53,7 +54,9 @@ def _run(bundle: Path, options: Options) -> int:
         raise ConfigError(WINDOWS_STEPS)
     installation = Installation(bundle, notify)
     if not options.is_final:
-        python = _find_environment(installation, options) or _create_environment(options)
+        if options.is_remote and not login_shell.apply_login():
+            notify(login_shell.NOT_READ)
+        python = _find_environment(installation, options) or _create_environment(installation, options)
         arguments = json.dumps(asdict(replace(options, is_final=True)))
         return subprocess.Popen([python, bundle, arguments]).wait()
     libraries = options.libraries
@@ -76,9 +79,12 @@ def _find_environment(installation: Installation, options: Options) -> str | Non
     is_wanted = sys.executable == options.known_python or (options.is_explicit and is_virtual)
     if installation.is_writable and (installation.exists or is_wanted):
         return sys.executable
-    command = shutil.which("frogzmq")
+    command = shutil.which("frogzmq") or shutil.which("frogzmq", path=Path.home() / ".local" / "bin")
     if command and not options.is_explicit and not installation.exists:
-        return shutil.which("python", path=Path(command).resolve().parent)
+        python = Path(command).resolve().with_name("python")
+        with suppress(FrogError, OSError):  # in a shared home, it may be for another system
+            run([python, "-c", "import zmq"], "")
+            return os.fspath(python)
     return None
 
 
@@ -92,15 +98,19 @@ def _interpreter_of_daemons() -> str | None:
     return None
 
 
-def _create_environment(options: Options) -> str:
+def _create_environment(installation: Installation, options: Options) -> str:
     """Create a virtual environment. If this interpreter has torch, the new one sees its packages."""
     if not options.is_remote:
         raise ConfigError("No installation was found. Activate frogzmq's environment, and try again.")
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
     has_torch = find_installed("torch") is not None
+    if not options.is_explicit and (problem := installation.torch_problem()):
+        reply(progress=f"{problem} That torch is left as it is, and the worker gets its own.")
+        has_torch = False
     identity = ascii([sys.prefix, version, platform.machine(), has_torch])
     suffix = hashlib.sha256(identity.encode()).hexdigest()[:4]
-    root = Path.home() / ".local" / "share" / "frogzmq" / f"venv-{suffix}"
+    data = Path(os.environ.get("XDG_DATA_HOME", ""))  # noqa: TID251  frogzmq.config needs dependencies
+    root = (data if data.is_absolute() else Path.home() / ".local" / "share") / "frogzmq" / f"venv-{suffix}"
     with locked(root.parent / f".{root.name}.lock", lambda text: reply(progress=text)):
         if not (root / _MARKER).exists():
             command = [sys.executable, "-I", "-m", "venv", "--clear", os.fspath(root)]

@@ -16,13 +16,19 @@ from pydantic import BaseModel
 from frogzmq.compat import StrEnum
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.fleet import systemd
+from frogzmq.fleet import service_hosts, systemd
 from frogzmq.fleet.installation import last_lines, run
-from frogzmq.fleet.systemd import START_TIMEOUT_S, unit_path
+from frogzmq.fleet.login_shell import FOLLOWED
+from frogzmq.fleet.service_hosts import ServiceHosts
+from frogzmq.fleet.systemd import START_TIMEOUT_S
 from frogzmq.platform import children, local_socket, processes
+from frogzmq.remote import accelerators
+from frogzmq.remote.launcher.connect import open_cluster
+from frogzmq.remote.unused_gpus import explain_unused_gpus
 from frogzmq.remote.worker.lock import LOCK_NAME
 from frogzmq.remote.worker.settings import worker_dir
 from frogzmq.runtime import directories, process
+from frogzmq.wire.launch import WorkerStatus
 
 POLL_INTERVAL_S = 0.25
 # All releases that have a worker can run this.
@@ -41,12 +47,6 @@ class Role(StrEnum):
     @property
     def unit(self) -> str:
         return systemd.UNIT_NAME if self is Role.PEER else systemd.WORKER_UNIT_NAME
-
-    def read_unit(self) -> str:
-        """Return the text of its systemd unit, or an empty string if it has none."""
-        with suppress(OSError, ConfigError):
-            return unit_path(self.unit).read_text("utf-8")
-        return ""
 
 
 class Launch(BaseModel):
@@ -88,12 +88,14 @@ class Daemons:
         launches = {}
         for role, pid in self.pids().items():
             unit = process.systemd_unit_of(pid)
-            if not process.is_replaceable(pid) or (unit is not None and not self.is_service(role)):
+            if not process.is_replaceable(pid) or (unit is not None and not self._has_unit(role)):
                 manager = unit.name if unit else "a container"
                 raise ConfigError(
                     f"Its {role} belongs to {manager}, which frogzmq cannot restart. Once the jobs have "
                     "ended, install the new release by hand, and restart that."
                 )
+            if unit is not None and role is Role.WORKER and not self.is_service(role):
+                continue  # an older unit in a shared home has started it, and it is not started again
             env = processes.environment_of(pid)
             python = processes.interpreter_of(pid)
             python = shutil.which(python, path=env.get("PATH")) or python
@@ -105,8 +107,28 @@ class Daemons:
         return launches
 
     def is_service(self, role: Role) -> bool:
-        """Return whether ``frogzmq service install`` has set up this daemon."""
-        if not (text := role.read_unit()):
+        """Return whether ``frogzmq service install`` has set up this daemon on this machine."""
+        return self._has_unit(role) and role.unit in ServiceHosts.read(self.state).of_machine(self.state)
+
+    def installed_worker(self) -> Launch | None:
+        """Return how the worker's service starts, even if it is stopped."""
+        unit = Role.WORKER.unit
+        if not self.is_service(Role.WORKER):
+            return None
+        words = [word for word in systemd.unit_setting(unit, "ExecStart") if word != "/usr/bin/env"]
+        own = ServiceHosts.read(self.state).of_machine(self.state)[unit]
+        return Launch(python=words[0].replace("$$", "$"), env=systemd.unit_variables(unit) | own)
+
+    def has_new_gpus(self, env: Mapping[str, str]) -> bool:
+        """Return whether the worker runs on the CPU, but would find GPUs or another cause after a restart."""
+        with suppress(FrogError), open_cluster(self._runtime) as cluster:
+            status = cluster.ask(next(machine for machine in cluster.machines if machine.is_local))
+            if isinstance(status, WorkerStatus) and status.devices == []:
+                return explain_unused_gpus(env) not in status.gpu_problem or accelerators.count(env) > 0
+        return False
+
+    def _has_unit(self, role: Role) -> bool:
+        if not (text := systemd.read_unit(role.unit)):
             return False
         if "FROGZMQ_RUNTIME_DIR=" in text:
             is_ours = f"FROGZMQ_RUNTIME_DIR={self.directory}" in text
@@ -117,20 +139,24 @@ class Daemons:
     def stop(self) -> None:
         """Stop the worker first, because its jobs need the peer in order to leave their teams."""
         for role in reversed(Role):
-            if self.is_service(role):
+            if self._has_unit(role):
                 systemd.systemctl("stop", role.unit)
             if pid := self.pids().get(role):
                 processes.terminate([pid], systemd.WORKER_STOP_TIMEOUT_S)
         processes.terminate(self._children, systemd.WORKER_STOP_TIMEOUT_S)  # one may have hung while starting
 
     def install_services(self, launches: Mapping[Role, Launch]) -> None:
-        env = {**environment(), **launches[Role.WORKER].env}
+        env = {**environment(), FOLLOWED: "", **launches[Role.WORKER].env}
         env["FROGZMQ_CONFIG"] = launches[Role.PEER].env.get("FROGZMQ_CONFIG", "")
-        command = [sys.executable, "-m", "frogzmq", "service", "install", "--worker"]
+        command = [launches[Role.WORKER].python, "-m", "frogzmq", "service", "install", "--worker"]
         run(command, "The service did not start.", 4 * START_TIMEOUT_S, env, self.state)
 
     def start(self, launches: Mapping[Role, Launch]) -> None:
         """Start daemons, and wait until they answer."""
+        if self._has_unit(Role.PEER):
+            with suppress(FrogError):  # the old build must start on a full disk
+                service_hosts.migrate(self.state)
+            systemd.systemctl("daemon-reload")
         for role in Role:
             if role in launches:
                 self._start(role, launches[role])

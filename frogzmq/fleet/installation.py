@@ -191,12 +191,18 @@ class Installation:
                 f"It has frogzmq {self.old_version}, whose records {frogzmq.__version__} may not read. "
                 "Install the newer release on your own machine instead."
             )
+        if problem := self.torch_problem():
+            raise ConfigError(
+                f"{problem} Upgrade torch there, or choose a virtual environment, even an empty one, with "
+                "`frogzmq add --python PATH`."
+            )
+
+    def torch_problem(self) -> str:
+        """Return a sentence if this interpreter's torch is too old."""
         torch, minimum = find_installed("torch"), bundle.oldest_torch(self._bundle)
         if torch and _release(torch.version) < _release(minimum):
-            raise ConfigError(
-                f"It has torch {torch.version}, but frogzmq needs {minimum} or later. Upgrade torch there, "
-                "or choose a virtual environment, even an empty one, with `frogzmq add --python PATH`."
-            )
+            return f"It has torch {torch.version}, but frogzmq needs {minimum} or later."
+        return ""
 
     def _replaced(self) -> list[metadata.Distribution]:
         names = {package.name for package in metadata.distributions(path=self.staged_sites)}

@@ -25,6 +25,7 @@ from frogzmq.fleet.agent import Agent, Command
 from frogzmq.fleet.bundle import Options
 from frogzmq.fleet.installation import Installation
 from frogzmq.platform import signals
+from frogzmq.ssh.destination import Destination
 from frogzmq.text import list_some, printable_lines
 from frogzmq.wire.launch import WorkerStatus
 
@@ -46,6 +47,7 @@ class Participant:
     must_switch: bool = False
     result: str = "Up to date."
     worker: WorkerStatus | None = None  # only `add` asks for it
+    listener: str = ""  # see `Agent.listener`
     test_result: str = ""
     error: FrogError | None = None
 
@@ -57,9 +59,9 @@ class Participant:
         for_all([machine], cls.check)
         return machine
 
-    def log_in(self, target: str, python: str) -> None:
+    def log_in(self, target: Destination, python: str) -> None:
         """Connect over SSH. Call this for one machine at a time, so that the questions of ssh do not mix."""
-        self.notify("Connecting.")
+        self.notify(f"Connecting with `ssh {target}`." if len(target.arguments) > 1 else "Connecting.")
         connection = self.agent = ssh.Connection(target, python, self.notify)
         for_all([self], lambda _: connection.log_in())
 

@@ -15,26 +15,29 @@ from dataclasses import asdict
 from typing import Any
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.fleet import login_shell
 from frogzmq.fleet.bundle import REPLY_PREFIX, WINDOWS_STEPS, Options, reply
-from frogzmq.fleet.installation import INSTALL_TIMEOUT_S, last_lines, run
+from frogzmq.fleet.installation import INSTALL_TIMEOUT_S, last_lines
 from frogzmq.platform import processes
+from frogzmq.ssh.destination import (
+    HOST_KEY_REFUSED,
+    LOGIN_REFUSED,
+    LOGIN_TIMEOUT_S,
+    NO_FORWARDING,
+    Destination,
+)
 
-LOGIN_TIMEOUT_S = 300.0  # the user may have to type a password
 HEARTBEAT_INTERVAL_S = 5.0
 SILENCE_TIMEOUT_S = 60.0  # After this, an agent ends its drain, because the laptop may have been closed.
 EXIT_TIMEOUT_S = 5.0
 MAX_LINE_BYTES = 1 << 16
 _SSH_FAILED = 255
 _NO_PYTHON = (126, 127)
-_OPTIONS = (
-    *("-T", "-a", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none"),
-    *("-oConnectTimeout=20", "-oServerAliveInterval=15"),
-)
-# This is the only text that a remote shell parses, and csh and fish accept it too. The rest is its input.
+# This is the only text that the login shell parses, and csh and fish accept it too. The rest is its input.
 _COMMAND = (
     f"sh -c 'echo; echo {REPLY_PREFIX.decode()}{{}}; IFS= read -r known && IFS= read -r python && "
-    'read -r loader && read -r size && read -r options || exit; test -x "$known" && python=$known; '
-    'exec "$python" -I -c "$loader" "$size" "$options"\''
+    'read -r loader && read -r size && read -r options && read -r script || exit; eval "$script"; '
+    'test -x "$known" && python=$known; "$python" -I -c "$loader" "$size" "$options"\''
 )
 _LOADER = (
     "import signal, subprocess, sys, tempfile; sys.version_info >= (3, 10) or sys.exit(126); "
@@ -44,25 +47,10 @@ _LOADER = (
 )
 
 
-def check_target(target: str) -> None:
-    """Refuse what ssh would take for an option, or pass to a shell as part of a ``ProxyCommand``."""
-    if not re.fullmatch(r"(ssh://)?\w[\w.@:%+\[\]-]*", target) or re.fullmatch(r"[^:]+:\d+", target):
-        raise ConfigError(
-            f"{target!r} is not an SSH destination. Use USER@HOST, ssh://USER@HOST:PORT, or a Host from "
-            "~/.ssh/config."
-        )
-
-
-def host_name(target: str) -> str:
-    """Return the host to which the user's configuration maps a destination."""
-    settings = run(["ssh", "-G", "--", target], "ssh cannot read its configuration.", LOGIN_TIMEOUT_S)
-    return "".join(re.findall(r"^hostname (\S+)", settings, re.MULTILINE)[:1])
-
-
 class Connection:
     """Calls the agent on another machine. ``PeerUnreachable`` means that SSH itself has failed."""
 
-    def __init__(self, target: str, python: str, notify: Callable[[str], None]) -> None:
+    def __init__(self, target: Destination, python: str, notify: Callable[[str], None]) -> None:
         self._target = target
         self._python = python
         self._notify = notify
@@ -73,7 +61,7 @@ class Connection:
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115  `close` closes it
         try:
             self._ssh = subprocess.Popen(
-                ["ssh", *_OPTIONS, "--", target, _COMMAND],
+                ["ssh", *NO_FORWARDING, *target.interactive_options(), *target.arguments, _COMMAND],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
@@ -91,8 +79,18 @@ class Connection:
         """Send the bundle, and wait until its build is staged."""
         python = re.sub("^~/", "./", self._python)  # SSH commands start in the home directory
         lines = [options.known_python, python, _LOADER, len(bundle), json.dumps(asdict(options))]
+        lines.append("; ".join(login_shell.SCRIPT.splitlines()))
         self._send("".join(f"{line}\n" for line in lines).encode() + bundle)
-        self._receive(3 * INSTALL_TIMEOUT_S)
+        try:
+            self._receive(3 * INSTALL_TIMEOUT_S)
+        except ConfigError as error:
+            settings = self._target.read_settings()
+            if "remoteforward" not in settings and settings.get("forwardagent", "no") == "no":
+                raise
+            raise ConfigError(
+                f"{error}\nfrogzmq disables the forwardings of your SSH configuration. If pip needs them, "
+                f"keep `ssh {self._target}` open in another terminal, or install the packages by hand."
+            ) from None
         threading.Thread(target=self._send_heartbeats, name="frogzmq-heartbeat", daemon=True).start()
 
     def call(self, step: str, **arguments: Any) -> Any:
@@ -160,11 +158,12 @@ class Connection:
         target = self._target
         if self._is_logged_in:
             return "The connection was lost. The machine finishes the step that it had begun."
-        if "Host key verification failed" in output:
+        if HOST_KEY_REFUSED.search(output):
             return f"Its host key is unknown or has changed. Run `ssh {target}`, and verify the fingerprint."
-        if "Permission denied (" in output or "authentication failures" in output:
+        if LOGIN_REFUSED.search(output):
+            where = str(target).replace("-J ", "-o ProxyJump=")
             return (
-                f"The login was refused. Check the user name, or add your key with `ssh-copy-id {target}`. "
+                f"The login was refused. Check the user name, or add your key with `ssh-copy-id {where}`. "
                 "If the key has a passphrase, run `ssh-add`."
             )
         return f"SSH cannot connect. Check that the machine is on, and that `ssh {target}` works."

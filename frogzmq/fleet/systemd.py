@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.config import xdg_dir
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.files import write_atomic
 from frogzmq.platform.files import current_user
 from frogzmq.platform.processes import shell_command
 from frogzmq.runtime.process import USER_UNIT
@@ -18,13 +21,8 @@ WORKER_UNIT_NAME = "frogzmq-worker.service"
 START_TIMEOUT_S = 60.0
 COMMAND_TIMEOUT_S = 60.0
 WORKER_STOP_TIMEOUT_S = 45  # more than the worker needs to end its job, and less than COMMAND_TIMEOUT_S
-# The settings of the installing shell that select the worker's GPUs, caches and package indexes.
-WORKER_VARIABLE = re.compile(
-    r"PATH|\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|CUDA_HOME|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR"
-    r"|HSA_OVERRIDE_GFX_VERSION"
-    r"|XDG_CACHE_HOME|HF_(HOME|HUB_CACHE|ENDPOINT)|(UV|PIP)_(?!\w*(TOKEN|PASSWORD))\w+"
-    r"|SSL_CERT_(FILE|DIR)|SSL_CLIENT_CERT|(REQUESTS|CURL)_CA_BUNDLE|(?i:(https?|all|no)_proxy)"
-)
+HOSTS_VARIABLE = "FROGZMQ_SERVICE_HOSTS"
+EXIT_OTHER_MACHINE = 78  # of a service that only other machines with this home directory run
 UNIT_HEADER = "# Written by `frogzmq service install`, which replaces this file.\n"
 # There is no RuntimeDirectory=, because systemd would delete the directory when the unit stops, even if
 # another peer is using it. The peer creates the directory itself.
@@ -67,7 +65,7 @@ KillMode=mixed
 TimeoutStopSec={WORKER_STOP_TIMEOUT_S}
 # If a job runs out of memory, the worker keeps running and reports the failure.
 OOMPolicy=continue
-NoNewPrivileges=yes
+# NoNewPrivileges= is not set, because CUDA runs the setuid program nvidia-modprobe after a boot.
 
 [Install]
 WantedBy=default.target
@@ -88,6 +86,45 @@ def unit_path(unit: str) -> Path:
     return config_home() / "systemd" / "user" / unit
 
 
+def hosts_path() -> Path:
+    return config_home() / "frogzmq" / "services.json"
+
+
+def read_unit(unit: str) -> str:
+    """Return the text of a unit, or an empty string if there is none."""
+    with suppress(OSError, ConfigError):
+        return unit_path(unit).read_text("utf-8")
+    return ""
+
+
+def unit_setting(unit: str, name: str) -> list[str]:
+    """Return the unquoted words of a unit's ``name=`` lines."""
+    lines = re.findall(rf"(?m)^{name}=(.*)$", read_unit(unit).replace("\\\n", " "))
+    return [word for line in lines for word in shlex.split(line.replace("%%", "%"))]
+
+
+def unit_variables(unit: str) -> dict[str, str]:
+    return dict(word.split("=", 1) for word in unit_setting(unit, "Environment") if "=" in word)
+
+
+def migrate_unit(unit: str) -> None:
+    """Update a unit that a release before 0.12.0 has written."""
+    text = read_unit(unit)
+    if text.startswith(UNIT_HEADER) and HOSTS_VARIABLE not in text:
+        text = text.replace("[Service]\n", f"[Service]\n{_host_check()}\n")
+        if unit == WORKER_UNIT_NAME:
+            text = text.replace("NoNewPrivileges=yes\n", "")
+        write_atomic(unit_path(unit), text, "systemd unit", private=unit == WORKER_UNIT_NAME)
+
+
+def _host_check() -> str:
+    return (
+        "# Machines that share this file run the service only if this list has them.\n"
+        f"Environment={_quote(f'{HOSTS_VARIABLE}={hosts_path()}')}\n"
+        f"SuccessExitStatus={EXIT_OTHER_MACHINE}\nRestartPreventExitStatus={EXIT_OTHER_MACHINE}"
+    )
+
+
 def unit_text(command: Sequence[str], variables: Mapping[str, str | None], unit: str = UNIT_NAME) -> str:
     """Return the text of the peer's or the worker's unit file.
 
@@ -103,6 +140,7 @@ def unit_text(command: Sequence[str], variables: Mapping[str, str | None], unit:
     ]
     if unset := [name for name, value in variables.items() if value is None]:
         lines.append(f"UnsetEnvironment={' '.join(unset)}")
+    lines.append(_host_check())
     words = [_quote(word.replace("$", "$$")) for word in command]
     hint = f"# To change it, use `systemctl --user edit {short_name(unit)}`.\n"
     template = _WORKER_UNIT if unit == WORKER_UNIT_NAME else _PEER_UNIT

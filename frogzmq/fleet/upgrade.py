@@ -12,11 +12,12 @@ from frogzmq.config import runtime_dir, state_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fleet import bundle
 from frogzmq.fleet.agent import Agent, Command
-from frogzmq.fleet.logins import Login, read_logins
 from frogzmq.fleet.rollout import Participant, exit_cleanly_on_signals, for_all, roll_out
 from frogzmq.platform.processes import shell_command
 from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Absence, Machine
+from frogzmq.ssh.destination import Destination
+from frogzmq.ssh.logins import Login, find_login, read_logins
 from frogzmq.text import list_some
 
 
@@ -26,9 +27,9 @@ def upgrade(
     """Upgrade this machine and those in ``names``, and return what has happened to each."""
     directory = runtime_dir(explicit=runtime)
     logins = read_logins(state_dir(directory))
-    keys = {login.target: login.key for login in logins.values()}
+    found = {name: find_login(state_dir(directory), Destination(target=name)) for name in names}
     others = []
-    for other in _select(directory, [keys.get(name, name) for name in names]):
+    for other in _select(directory, [login.key if login else name for name, login in found.items()]):
         retry = shell_command(["frogzmq", "upgrade", "--on", other.name])
         others.append(Participant(other.name, retry, report, key=other.key))
     packed = bundle.pack() if others else b""
@@ -41,7 +42,7 @@ def upgrade(
         local = stack.enter_context(closing(Participant.local(runtime, report)))
         for machine in remote:
             stack.enter_context(closing(machine))
-            machine.log_in(logins[machine.key].target, logins[machine.key].python)
+            machine.log_in(logins[machine.key], logins[machine.key].python)
         for_all(remote, lambda machine: _check(machine, logins[machine.key], packed))
         _cancel_if_a_check_failed([local, *remote])
         roll_out([local, *remote], timeout_s, now=now)
@@ -63,7 +64,7 @@ def _check(machine: Participant, login: Login, packed: bytes) -> None:
     machine.start_agent(packed, bundle.Options(known_python=login.python))
     machine.check(Command.UPGRADE)
     if machine.key != login.key:
-        machine.retry = shell_command(["frogzmq", "add", login.target])
+        machine.retry = shell_command(["frogzmq", "add", *login.arguments])
         raise ConfigError(f"{login.target} now has another frogzmq key, so it may be another machine.")
 
 

@@ -76,3 +76,12 @@ class OutputReader(Protocol):
 
 
 create_output_reader: Callable[[], OutputReader] = _implementation.OutputReader
+
+
+def can_prompt() -> bool:
+    """Return whether ssh could ask for a password, even if the standard streams are redirected."""
+    try:
+        with open("/dev/tty", "rb"):
+            return True
+    except OSError:
+        return False

@@ -204,7 +204,7 @@ def test_the_unit_needs_no_settings_and_always_restarts(login: Login) -> None:
     assert {"FROGZMQ_CONFIG", "FROGZMQ_RUNTIME_DIR"} <= set(directives(unit, "UnsetEnvironment"))
     assert directives(unit, "Restart") == ["always"]
     assert directives(unit, "StartLimitIntervalSec") == ["0"]
-    assert directives(unit, "RestartPreventExitStatus") == []  # a missing address exits with code 2
+    assert directives(unit, "RestartPreventExitStatus") == ["78"]  # a missing address exits with code 2
     assert directives(unit, "RuntimeDirectory") == []  # systemd would delete another peer's socket with it
     assert not login.unit.exists()
     assert not (login.state / "calls").exists()
@@ -319,6 +319,7 @@ def test_the_workers_unit_keeps_the_owners_gpu_choice_and_lets_jobs_leave(
     assert {"CUDA_VISIBLE_DEVICES=", "UV_OFFLINE=1"} <= set(directives(unit, "Environment"))
     assert {f"{name}=/lab.pem" for name in certificates} <= set(directives(unit, "Environment"))
     assert "secret" not in unit
+    assert directives(unit, "NoNewPrivileges") == []  # nvidia-modprobe is setuid
     assert (directives(unit, "After"), directives(unit, "KillMode")) == ([login.unit.name], ["mixed"])
     assert int(directives(unit, "TimeoutStopSec")[0]) > EXIT_TIMEOUT_S
     if ANALYZE is not None:

@@ -85,6 +85,8 @@ def systemctl(state: Path, arguments: list[str]) -> None:
             stop(state)
         case _:
             assert arguments == ["--user", "daemon-reload"], arguments
+            for enabled in state.rglob("enabled"):
+                enabled.with_name("loaded").write_text(Path(enabled.read_text()).read_text())
 
 
 def loginctl(state: Path, arguments: list[str]) -> None:

@@ -45,7 +45,7 @@ DISK_BYTES = 8 << 30
 @functools.cache
 def ssh_lab_unavailable_reason() -> str:
     """Return why an ``SshLab`` cannot be created here, or an empty string if it can."""
-    for program in (SSHD, SYSTEM_PYTHON, "ssh", "ssh-keygen", "nsenter"):
+    for program in (SSHD, SYSTEM_PYTHON, "ssh", "ssh-keygen", "nsenter", "nft"):
         if not shutil.which(program):
             return f"{program} is not installed"
     check = f"import ensurepip, sys; assert sys.version_info[:2] == {sys.version_info[:2]}"
@@ -164,6 +164,7 @@ class Machine:
                 f"me:*:{self.uid}:{self.uid}::{self.home}:/bin/bash",
             ],
             "etc/group": ["root:*:0:", "tty:*:5:", f"me:*:{self.uid}:"],
+            "etc/profile": [],  # the host's may replace the PATH
             "empty": [],
             "sshd_config": [
                 f"HostKey {self._root}/host_key",
@@ -297,6 +298,25 @@ class Machine:
             return not remaining
 
         wait_until(kill_remaining, f"the processes of {self.name} to exit")
+
+    def accept_only(self, *rules: str) -> None:
+        """Drop the inbound connections that match none of these nftables rules, like a firewall or NAT."""
+        accepted = "".join(f"{rule} accept; " for rule in ("iif lo", *rules))
+        dropped = "tcp flags & (syn|ack) == syn drop; meta l4proto udp drop;"
+        table = f"table inet t {{ chain c {{ type filter hook input priority 0; {accepted}{dropped} }}; }}"
+        run_command("ip", "netns", "exec", self._namespace, "nft", f"flush ruleset; {table}")
+
+    def configure_sshd(self, *lines: str, password: str = "") -> None:
+        """Reboot with these settings. With a ``password``, a login needs both the key and that."""
+        self.power_off()
+        if password:
+            lines += ("PasswordAuthentication yes", "AuthenticationMethods publickey,password")
+            digest = subprocess.check_output(["openssl", "passwd", "-6", password], text=True).strip()
+            users = self._root / "etc/passwd"
+            users.write_text(users.read_text().replace("me:*:", f"me:{digest}:"))
+        settings = self._root / "sshd_config"
+        settings.write_text("\n".join([*lines, settings.read_text()]))
+        self.power_on()
 
     def cut_connections(self) -> None:
         """Kill the session processes of this machine's sshd, but not its listener or the user's commands."""

@@ -20,7 +20,7 @@ from frogzmq.wire.reports import printable
 
 def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, follow: bool, yes: bool) -> int:
     """Print the output of a job or a sweep, and return the command's exit code."""
-    with JobDisplay("logs") as display, open_cluster(runtime) as cluster:
+    with JobDisplay("logs") as display, open_cluster(runtime, needed="all") as cluster:
         job, answers = look_up(cluster, name)
         destinations = _check_destinations(job, destinations, follow)
         _confirm_owner(job, cluster.calls.me.peer, "Fetch its files" if any(destinations) else "", yes=yes)

@@ -42,7 +42,7 @@ def show_jobs(
     descending: bool,
     csv: Path | None,
 ) -> None:
-    with open_cluster(runtime) as cluster:
+    with open_cluster(runtime, needed="all") as cluster:
         survey = Survey(cluster, cluster.machines)
         runs = cluster.history.runs()
         survey.of_connected()

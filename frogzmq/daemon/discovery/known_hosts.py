@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from frogzmq.core.connections.authorization import Grantor, Source
+from frogzmq.core.connections.contact import host_of, is_loopback
 from frogzmq.core.effects import SaveKnownHosts
 from frogzmq.core.events import Received
 from frogzmq.core.gossip.hosts import merge_records
@@ -51,6 +52,7 @@ class KnownHostsSync:
         self.hosts: dict[PeerId, KnownHost] = {}  # including denied, revoked and forgotten machines
         self.on_change: Callable[[], None] = lambda: None  # called when names may have changed
         self._configured = {host.key: host for host in configured}
+        self._tunnels: dict[PeerId, str] = {}  # local endpoints, which are neither saved nor replicated
         self._contents = KnownHostsData()  # as last read
         # The file's version when it was last read. ``self`` is a sentinel that differs from every version, so
         # the first poll reads even if there is no file.
@@ -154,7 +156,16 @@ class KnownHostsSync:
         identity = Identity(
             peer=host.peer, instance="", name=host.name or host.peer, endpoints=[], key=host.key
         )
+        if tunnel := self._tunnels.get(host.peer):
+            addresses = [*addresses, tunnel]
         self.driver.execute(self.driver.core.add_known_host(identity, addresses, self.driver.clock()))
+
+    def set_tunnel(self, peer: PeerId, endpoint: str) -> None:
+        """Also dial ``peer`` at the local end of its SSH tunnel. An empty ``endpoint`` ends that."""
+        if endpoint != self._tunnels.get(peer, ""):
+            self._tunnels[peer] = endpoint
+            if (host := self.hosts.get(peer)) and host.trusted:
+                self._keep_connected(host, host.addresses)
 
     def _deny(self, peer: PeerId, *, denied: bool) -> None:
         if denied != (peer in self.driver.core.authorization.denied):
@@ -186,7 +197,7 @@ class KnownHostsSync:
         """Handle a new link. The name and addresses of a known host are saved at the next poll."""
         host = self.hosts.get(identity.peer)
         if host is not None and host.trusted and host.key == identity.key:
-            link = [endpoint] if endpoint not in ("", identity.local_endpoint) else []
+            link = [] if is_loopback(host_of(endpoint)) else [endpoint]
             self._seen_hosts[identity.key] = (identity.name, valid_endpoints([*link, *identity.endpoints]))
 
     def _save_seen_hosts(self) -> None:

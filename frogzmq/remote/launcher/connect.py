@@ -9,21 +9,29 @@ from pathlib import Path
 from frogzmq.client.calls import RemoteCalls
 from frogzmq.client.machines import NamedMachine, find_machine, list_machines
 from frogzmq.client.peer_query import read_snapshot
-from frogzmq.config import state_dir
+from frogzmq.commands import print_note
+from frogzmq.config import locate_runtime_dir, state_dir
 from frogzmq.core.connections.authorization import Source
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import load_or_create
 from frogzmq.remote.launcher.cluster import Cluster
 from frogzmq.remote.launcher.machines import Machine
+from frogzmq.remote.launcher.tunnels import restore_tunnels
+from frogzmq.ssh.logins import read_logins
 from frogzmq.wire.reports import printable
 
 _ANSWERING_STATES = ("up", "alive")  # of a link, and in gossip
 
 
 @contextmanager
-def open_cluster(runtime: Path | None, *, persistent: bool = False) -> Iterator[Cluster]:
-    """Start a peer if none is running. With ``persistent``, it keeps running after the command."""
-    with RemoteCalls(runtime, persistent=persistent) as calls:
+def open_cluster(runtime: Path | None, *, persistent: bool = False, needed: str = "") -> Iterator[Cluster]:
+    """Start a peer if none is running. With ``persistent``, it keeps running after the command.
+
+    ``needed`` is ``all`` or the names of machines, as for ``--on``. Their SSH tunnels are restored.
+    """
+    logins = read_logins(state_dir(locate_runtime_dir(explicit=runtime)[0])) if needed else {}
+    has_tunnels = any(login.tunnel for login in logins.values())  # they end with the peer
+    with RemoteCalls(runtime, persistent=persistent or has_tunnels) as calls:
         keys = load_or_create(state_dir(calls.directory))
 
         def current_machines() -> tuple[list[Machine], float]:
@@ -32,7 +40,13 @@ def open_cluster(runtime: Path | None, *, persistent: bool = False) -> Iterator[
             machines = [_as_machine(machine, keys.public) for machine in known if _is_addressable(machine)]
             return sorted(machines, key=lambda machine: machine.name), snapshot.uptime_s
 
-        yield Cluster(calls, keys, current_machines)
+        cluster = Cluster(calls, keys, current_machines)
+        if has_tunnels:
+            machines = cluster.machines if needed == "all" else find_machines(cluster, needed)
+            offline = [machine.key for machine in machines if not machine.is_online]
+            restore_tunnels(calls.directory, offline, print_note)
+            cluster.machines = current_machines()[0]
+        yield cluster
 
 
 def find_machines(cluster: Cluster, text: str) -> list[Machine]:

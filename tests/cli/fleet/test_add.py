@@ -1,16 +1,20 @@
 """``frogzmq add`` with a real sshd on each machine."""
 
 import json
+import re
 import shutil
 import subprocess
 
 import pytest
+from support import fake_driver
+from support.ssh_lab import PYTHON_VERSION
 from support.upgrades import (
     build_of,
     contents,
     find_process,
     finish,
     frogzmq,
+    package_of,
     pip_install,
     read_until,
     start_frogzmq,
@@ -86,13 +90,11 @@ def test_a_new_environment_keeps_the_torch_of_the_default_python(lab, wheel):
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
 def test_a_machine_behind_a_firewall_is_reached_through_a_relay(lab, wheel):
-    rules = "table inet t { chain c { type filter hook input priority 0; iif eth0 tcp dport 29650 drop; }; }"
-    for number, name in enumerate(lab.names):
+    for name in lab.names:
         lab[name].make_environment("env", wheel)
         if name != "ws1":
-            subprocess.run(lab.lan.command(number, ["nft", rules]), check=True)
+            lab[name].accept_only("tcp dport 22")
 
     output = frogzmq(lab.laptop, "add", "me@ws1", "me@ws2", "--python", "env/bin/python")
 
@@ -142,6 +144,103 @@ def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_result
         assert len(list(machine.home.glob("env/lib/*/site-packages/frogzmq-*"))) == 1
         assert worker_of(machine).environ()["CUDA_VISIBLE_DEVICES"] == "1"
     assert worker_of(ws2).environ()["HF_TOKEN"] == "mine"
+
+
+@pytest.mark.table("ssh")
+def test_a_worker_that_0_11_added_keeps_its_state_and_gets_its_logins_gpu(lab, wheel, tmp_path):
+    try:
+        released = build_wheel(tmp_path, commit="d2636726")
+    except subprocess.CalledProcessError:
+        pytest.skip("the clone lacks the history")
+    laptop, ws1 = lab.laptop, lab["ws1"]
+    laptop.make_environment("env", released)
+    python = ws1.make_environment("env")
+    ws1.use_fake_systemd()
+    ws1.write(".profile", "export CUDA_VISIBLE_DEVICES=1 XDG_STATE_HOME=~/state XDG_DATA_HOME=~/data\n")
+    frogzmq(laptop, "add", "ws1", "--python", python)
+    launch = ["run", "--on", "ws1", "--queue", "--detach"]
+    frogzmq(laptop, *launch, "--job", "old", "--output", "old", "plain.py", "quick", "old")
+    wait_for_jobs(laptop, 1)
+    frogzmq(ws1, "worker", "pause")
+    frogzmq(laptop, *launch, "--job", "new", "--output", "new", "plain.py", "quick", "new")
+    key = frogzmq(ws1, "keygen")
+    pip_install(laptop, wheel)
+
+    assert "Upgraded from 0.11.0" in frogzmq(laptop, "upgrade", "--on", "all")
+
+    frogzmq(ws1, "worker", "resume")
+    for name, protocol in (("old", 20), ("new", PROTOCOL)):
+        frogzmq(laptop, "logs", "-f", name)
+        assert (laptop.home / "project" / name / "protocol").read_text() == str(protocol)
+    assert frogzmq(ws1, "keygen") == key
+    assert worker_of(ws1).cmdline()[0] == str(python)
+    assert worker_of(ws1).environ()["CUDA_VISIBLE_DEVICES"] == "1"
+
+
+@pytest.mark.table("ssh")
+@pytest.mark.parametrize("has_systemd", [True, False])
+def test_a_worker_follows_its_owners_login(lab, wheel, has_systemd):
+    laptop, ws1 = lab.laptop, lab["ws1"]
+    laptop.make_environment("env", wheel)
+    if has_systemd:
+        ws1.use_fake_systemd()
+    base = ws1.make_environment("base")
+    settings = f"PATH={base.parent}:$PATH XDG_DATA_HOME=~/data HF_HOME=~/hf HF_TOKEN=secret"
+    ws1.write(".profile", f"export {settings} CUDA_VISIBLE_DEVICES=1\n")
+
+    def worker():
+        names = ("CUDA_VISIBLE_DEVICES", "HF_HOME", "HF_TOKEN")
+        return [worker_of(ws1).cmdline()[0], *map(worker_of(ws1).environ().get, names)]
+
+    assert "CUDA_VISIBLE_DEVICES=1, HF_HOME." in frogzmq(laptop, "add", "ws1")
+    (python,) = ws1.home.glob("data/frogzmq/venv-*/bin/python")
+    assert worker() == [str(python), "1", f"{ws1.home}/hf", None]
+
+    ws1.write(".profile", "export CUDA_VISIBLE_DEVICES=2\n")
+    frogzmq(laptop, "add", "ws1")
+    assert worker() == [str(python), "2", None, None]
+
+    ws1.write(".profile", "exec sh\n")
+    assert "were not read" in frogzmq(laptop, "add", "ws1", "--python", base)
+    assert worker() == [str(base), "2", None, None]
+
+
+@pytest.mark.table("ssh")
+def test_an_old_torch_counts_as_absent_unless_it_is_named(lab, wheel):
+    laptop, ws1 = lab.laptop, lab["ws1"]
+    laptop.make_environment("env", wheel)
+    laptop.write(".ssh/config", "RemoteForward 3128 localhost:3128\n")
+    site = f".local/lib/python{PYTHON_VERSION}/site-packages"
+    ws1.write(
+        f"{site}/torch-2.1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: torch\nVersion: 2.1.0\n"
+    )
+    before = contents(ws1.home / site)
+
+    output = frogzmq(laptop, "add", "ws1", code=1)  # the lab's index has no torch
+
+    assert re.search("Preparing frogzmq .*, torch==", output), output
+    assert "disables the forwardings" in output
+    assert "Upgrade torch there" in frogzmq(laptop, "add", "ws1", "--python", "python3", code=1)
+    assert contents(ws1.home / site) == before
+
+
+@pytest.mark.table("ssh")
+def test_a_gpu_is_reported_as_unused_until_torch_is_repaired(lab, wheel):
+    laptop, ws1 = lab.laptop, lab["ws1"]
+    for machine in (laptop, ws1):
+        machine.make_environment("env", wheel)
+    ws1.write(package_of(ws1).with_name("pynvml.py"), fake_driver.nvml(12020))
+
+    outputs = [frogzmq(laptop, "add", "ws1", "--python", "env/bin/python"), frogzmq(laptop, "jobs")]
+    outputs += [frogzmq(ws1, "doctor"), frogzmq(laptop, "run", "--on", "ws1", "plain.py", "quick", "out")]
+
+    assert all("lists Test GPU, but jobs run on the CPU" in output for output in outputs), outputs
+    assert "Up to date." in frogzmq(laptop, "add", "ws1")
+    ws1.write(package_of(ws1).with_name("torch.py"), fake_driver.torch("12.6", works=True))
+    frogzmq(ws1, "worker", "pause")  # this torch cannot run the test job
+    output = frogzmq(laptop, "add", "ws1")
+    assert "Worker ws1: GPU 0" in output
+    assert "warning" not in output
 
 
 @pytest.mark.table("ssh")

@@ -60,7 +60,7 @@ def stop(
         ConfigError: There is no such job, or this machine may not stop it.
         DeadlineExceeded: Some members of a team are still in the job after ``timeout_s``.
     """
-    with open_cluster(directory) as cluster:
+    with open_cluster(directory, needed="all") as cluster:
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
         runs = cluster.history.runs()

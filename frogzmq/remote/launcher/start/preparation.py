@@ -65,7 +65,8 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
 
         @cache
         def connect() -> Cluster:  # as late as possible, so that a mistake in the command starts no peer
-            return stack.enter_context(open_cluster(options.runtime, persistent=True))
+            needed = "all" if options.is_all else options.on
+            return stack.enter_context(open_cluster(options.runtime, persistent=True, needed=needed))
 
         answers: Answers = {}
         awaited_id = ""

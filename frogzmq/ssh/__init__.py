@@ -1,0 +1,1 @@
+"""How this machine reaches others over SSH: their logins, and tunnels to their peers."""
