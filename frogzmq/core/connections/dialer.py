@@ -269,7 +269,9 @@ class PathSearch:
     def due(self, contact: Contact) -> float:
         """Return when ``tick`` must next be called for ``contact``."""
         if not contact.trials:
-            return contact.search_at
+            # Speed does not matter without a job, but a relay may go offline.
+            is_sufficient = contact.idle and route_type_of(contact.endpoint) != "relayed"
+            return math.inf if is_sufficient else contact.search_at
         pending = [
             trial for trial in contact.trials.values() if trial.switch_reason or trial.pongs < TRIAL_PONGS
         ]

@@ -947,7 +947,7 @@ class PeerTable:
             )
             challenge_deadline = item.challenger.deadline if item.challenger is not None else math.inf
             if item.idle:
-                return min(item.ping_at, item.reply_by, challenge_deadline)
+                return min(item.ping_at, item.reply_by, challenge_deadline, self._search.due(item))
             replacement_deadlines = [
                 self._dialer.replacement_due(item),
                 *(attempt.deadline for attempt in item.attempts.values()),
@@ -1060,6 +1060,8 @@ class PeerTable:
             contact.relaying = False
             self._make_idle(contact, now)
         if contact.idle:  # one Ping measures the RTT; SWIM monitors liveness
+            if now >= self._search.due(contact):
+                self._search.tick(contact, now)
             self._ping(contact, now)
             contact.ping_at = math.inf
             return

@@ -175,6 +175,23 @@ def test_peer_with_no_connection_in_either_direction_is_reached_through_a_relay(
     assert [row["way"] for row in alice.snapshot(now)] == ["direct", "relayed"]
 
 
+@pytest.mark.parametrize("is_relayed", [True, False])
+def test_an_idle_link_looks_for_another_path_only_if_it_is_relayed(is_relayed):
+    alice = attached()
+    carol = identity(3, "carol", endpoints=["tcp://10.0.0.3:7000", "tcp://10.0.1.3:7000"])
+    link = f"via://{BOB.peer}/{carol.peer}" if is_relayed else carol.endpoints[0]
+    now, out = 0.0, alice.add_known_host(carol, [], 0.0)
+    while Dial(link, carol.key) not in out:
+        now = alice.deadline
+        alice.on_traffic(BOB_ID, now)
+        out = alice.handle(Tick(), now)
+    alice.handle(LinkUp(link), now)
+    alice.handle(LinkReceived(link, Welcome(who=carol)), now)
+    alice.contacts[carol.peer].rtt.sample(0.1)
+    dials = of_type(advance(alice, now, now + 2), Dial)
+    assert any(dial.endpoint.startswith(carol.endpoints[1]) for dial in dials) == is_relayed
+
+
 def test_repeated_requests_for_an_idle_peer_do_not_keep_it_from_trying_a_relay():
     alice = attached()
     carol = identity(3, "carol", endpoints=["tcp://10.0.0.3:7000"])
