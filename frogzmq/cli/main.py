@@ -540,7 +540,8 @@ def deny(
 def forget(target: OtherMachine, runtime: RuntimeDir = None) -> None:
     """Remove a reinstalled or retired machine from the known hosts of all machines.
 
-    Stop its peer first. Unlike a denied machine, it can join again with a new invite token.
+    Stop its peer first, unless it has an SSH tunnel, which this ends. Unlike a denied machine, it can join
+    again with a new invite token.
     """
     from frogzmq.cli.pairing import forget as remove
 

@@ -124,12 +124,14 @@ def forget(runtime: Path | None, target: str) -> None:
         row = _entry(contents, machine)
         row.set_forgotten(True)
     consequence = "It stays denied." if row.blocked else "It can join again with a new invite token."
+    if login and not row.blocked:
+        consequence = f"To undo this, run `frogzmq add {login}`."
     print(f"Removed {machine} from the known hosts of all machines. {consequence}")
     if tunnel:
         set_tunnel(state_dir(directory), machine.key, "")
         if query_error:  # otherwise the peer does that
             tunnel.close()
-        print("Its SSH tunnel ends. If its worker still runs, `frogzmq service uninstall` there stops it.")
+        print("Its SSH tunnel ends. Its worker keeps running until you stop it there.")
     _explain_replication(query_error)
 
 

@@ -96,9 +96,8 @@ def install(
     units: service_hosts.Services = {UNIT_NAME: {}}
     if worker:
         units[WORKER_UNIT_NAME] = worker_variables(environment())
-    texts = [
-        _unit_text(unit, {**variables, **own}) for unit, own in units.items()
-    ]  # this also checks the values
+    # This also refuses unusable values before anything is changed.
+    texts = [_unit_text(unit, {**variables, **own}) for unit, own in units.items()]
     if dry_run:
         print("\n".join(texts), end="")
         return

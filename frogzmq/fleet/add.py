@@ -31,7 +31,6 @@ from frogzmq.remote.launcher.connect import open_cluster
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.ssh.destination import Destination
 from frogzmq.ssh.logins import Login, find_login, read_logins
-from frogzmq.ssh.tunnel import Tunnel
 from frogzmq.wire.launch import WorkerStatus
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
@@ -67,6 +66,8 @@ def add(
         target.check()
     if address and len(targets) > 1:
         raise ConfigError("--address belongs to one machine. Add the others in separate commands.")
+    if address.isdigit():
+        raise ConfigError(f"--address needs a host too, as in --address HOST:{address}.")
     endpoint = as_endpoint(address, DEFAULT_PORT) if address else ""
     if not python.isprintable():
         raise ConfigError(f"--python {python!r} contains a line break or a control character.")
@@ -99,8 +100,10 @@ def add(
             machine.log_in(logins[machine.name], python or "python3")
         for_all(machines, check)
         for machine in machines:
-            for_all([machine], partial(_remember, directory, logins[machine.name], endpoint))
+            for_all([machine], partial(_remember, state_dir(directory), logins[machine.name]))
         roll_out([*local, *machines], timeout_s, now=now)
+        if endpoint:
+            for_all(machines, partial(routes.use_address, directory, endpoint))
         for_all(machines, partial(_trust_machine, state_dir(directory), endpoint))
         for_all(machines, partial(_introduce_self, runtime, guests, hours))
     routes.connect(directory, machines)
@@ -124,19 +127,16 @@ def _local_if_outdated(directory: Path, stack: ExitStack, report: Callable[[str]
     return []
 
 
-def _remember(directory: Path, login: Login, endpoint: str, machine: Participant) -> None:
-    state = state_dir(directory)
+def _remember(state: Path, login: Login, machine: Participant) -> None:
     if machine.key == load_or_create(state).public:
         raise ConfigError(
             "That is this machine. To start its worker, run `frogzmq service install --worker`."
         )
     previous = read_logins(state).get(machine.key)
     is_tested = previous is not None and previous.is_tested and not machine.must_switch
-    tunnel = previous.tunnel if previous and not endpoint else ""
+    tunnel = previous.tunnel if previous else ""
     fields = {"key": machine.key, "python": machine.python, "is_tested": is_tested, "tunnel": tunnel}
     login.model_copy(update=fields).save(state)
-    if previous and endpoint:  # otherwise the tunnel's link could be taken for one to that address
-        Tunnel(directory, previous).close()
 
 
 def _introduce_self(

@@ -19,8 +19,8 @@ FOLLOWED = "FROGZMQ_LOGIN_VARIABLES"  # lists the variables that a worker has go
 NOT_READ = (
     f"warning: Its shell's startup files, such as ~/.bashrc, did not finish within {STARTUP_TIMEOUT_S} s, "
     "or started another shell or tmux. So its login's Python and variables, such as CUDA_VISIBLE_DEVICES and "
-    "HF_HOME, were not read, and a new worker may use all GPUs. Make them do that only on a terminal "
-    "(`if [ -t 0 ]`), and repeat this command."
+    "HF_HOME, were not read, and a new worker may use all GPUs. Put the lines that are responsible "
+    "inside `if [ -t 0 ]; then ... fi`, and repeat this command."
 )
 # Writes the variables to the file $frogzmq_login. This is for sh, because only the login may find a Python.
 SCRIPT = f"""\

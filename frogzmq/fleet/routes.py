@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import platform
+import socket
 import time
 from itertools import permutations
 from pathlib import Path
 
 from frogzmq.config import state_dir
+from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import PeerUnreachable
 from frogzmq.fleet.rollout import Participant, for_all
 from frogzmq.remote.launcher.cluster import Survey
@@ -21,10 +23,26 @@ from frogzmq.wire.launch import WorkerStatus
 ROUTE_TIMEOUT_S = 20.0
 
 
+def use_address(directory: Path, endpoint: str, machine: Participant) -> None:
+    """Check that the address of ``--address`` accepts connections, and then end the machine's tunnel."""
+    address = host_of(endpoint), int(endpoint.rpartition(":")[2])
+    try:
+        socket.create_connection(address, ROUTE_TIMEOUT_S).close()
+    except OSError as error:
+        raise PeerUnreachable(
+            f"Cannot connect to {endpoint}: {error.strerror or error}. Check that it is mapped to the port "
+            "of the machine's peer, or leave out --address."
+        ) from None
+    state = state_dir(directory)
+    set_tunnel(state, machine.key, "")
+    Tunnel(directory, read_logins(state)[machine.key]).close()  # at once, so that its link does not count
+
+
 def connect(directory: Path, machines: list[Participant]) -> None:
     """Wait for the links to the machines. Those that get none, or have needed a tunnel before, get one."""
     deadline = time.monotonic() + ROUTE_TIMEOUT_S
     logins = read_logins(state_dir(directory))
+    for_all(machines, lambda machine: machine.notify("Looking for a route to its peer."))
     tunneled = [
         machine
         for machine in machines

@@ -161,9 +161,13 @@ class Connection:
         if HOST_KEY_REFUSED.search(output):
             return f"Its host key is unknown or has changed. Run `ssh {target}`, and verify the fingerprint."
         if LOGIN_REFUSED.search(output):
-            where = str(target).replace("-J ", "-o ProxyJump=")
+            if target.jump:
+                return (
+                    f"The host below has refused the login. Check that `ssh {target}` works. -i does not "
+                    "apply to the jump host, so name its key in ~/.ssh/config."
+                )
             return (
-                f"The login was refused. Check the user name, or add your key with `ssh-copy-id {where}`. "
+                f"The login was refused. Check the user name, or add your key with `ssh-copy-id {target}`. "
                 "If the key has a passphrase, run `ssh-add`."
             )
         return f"SSH cannot connect. Check that the machine is on, and that `ssh {target}` works."

@@ -51,7 +51,7 @@ def set_tunnel(state: Path, key: str, tunnel: str) -> None:
 
 
 def find_login(state: Path, wanted: Destination) -> Login | None:
-    """Return the login that a destination stands for, with the options that it gives."""
+    """Return the login that a destination stands for. The destination's options take precedence."""
     found = [
         login
         for login in read_logins(state).values()

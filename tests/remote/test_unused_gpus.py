@@ -43,6 +43,6 @@ def test_the_cause_is_named(explain, cause):
     assert cause in explain(*CAUSES[cause])
 
 
-def test_nothing_is_said_without_a_driver_or_if_torch_works(explain):
+def test_there_is_no_problem_without_a_driver_or_if_torch_works(explain):
     assert explain(nvml(0, error=12), torch(None)) == ""
     assert explain(nvml(12020), torch("12.6", works=True)) == ""

@@ -32,6 +32,8 @@ from frogzmq.remote.unused_gpus import explain_unused_gpus
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
 from frogzmq.runtime.control import NoPeerRunning
+from frogzmq.ssh.logins import read_logins
+from frogzmq.ssh.tunnel import Tunnel
 from frogzmq.store import space
 from frogzmq.text import format_bytes, format_duration, plural
 from frogzmq.wire import limits
@@ -97,8 +99,14 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     ports = [snapshot.listener.port, snapshot.listener.bulk_port]
     yield from system_checks.check_inbound_connections([port for port in ports if port])
     yield from _check_internal_errors(snapshot, directory)
+    logins = read_logins(state_dir(directory))
     for link in snapshot.links:
-        yield from _check_link(snapshot, link)
+        login = logins.get(link.key)
+        if login and login.tunnel and not link.has_open_link and not Tunnel(directory, login).pid():
+            fix = f"Check that `ssh {login}` works. `frogzmq jobs` reopens it, or shows ssh's error."
+            yield Finding("bad", f"The SSH tunnel to {link.name} is closed.", fix)
+        else:
+            yield from _check_link(snapshot, link)
     yield from _check_sites(snapshot, directory)
 
 

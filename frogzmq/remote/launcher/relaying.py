@@ -35,5 +35,6 @@ def relay_warning(
     ports = join_names(sorted(f"{workers[machine].port} on {machine.name}" for machine in separated))
     return (
         f"warning: This machine is the only relay between the workers {names}. Keep it online while "
-        f"they train together or share a queue. To let them reach each other, open TCP port {ports}."
+        f"they train together or share a queue. To let them reach each other, open TCP port {ports}. "
+        "They notice that within a few minutes."
     )

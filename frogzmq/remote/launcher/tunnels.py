@@ -54,7 +54,9 @@ def open_tunnels(tunnels: list[Tunnel], report: Callable[[str], None]) -> None:
         except FrogError as failure:
             remedy = f"Check that `ssh {tunnel.login}` works"
             if tunnel.is_refused and not can_prompt:
-                remedy += ", and run this command in a terminal"
+                remedy += ". If it asks a question, run frogzmq in a terminal"
+            elif not tunnel.is_refused:
+                remedy += ". If the machine is gone, remove it with `frogzmq forget`"
             cause = printable(str(failure)).rstrip(".")
             report(f"Cannot open the SSH tunnel to {tunnel.login.target}: {cause}. {remedy}.")
 

@@ -60,8 +60,9 @@ def test_a_tunnel_through_a_jump_host_lasts_until_the_machine_is_forgotten(lab):
     wait_until(lambda: peer_log(laptop).count("is up at tcp://127.0.0.1") > 1, "the peer to reconnect")
     reboot(laptop)
     frogzmq(laptop, *RUN)
-    assert "Up to date." in frogzmq(laptop, "add", "me@ws1")
 
+    assert "Cannot connect to tcp://ws9:1" in frogzmq(laptop, "add", "me@ws1", "--address", "ws9:1", code=1)
+    assert "needs a host" in frogzmq(laptop, "add", "me@ws1", "--address", "41000", code=2)
     assert tunnel_of(laptop)
     frogzmq(laptop, "forget", "ws1")
     wait_until(lambda: not find_process(laptop, "^ssh"), "the tunnel to end")
@@ -84,7 +85,8 @@ def test_only_commands_ask_for_a_second_factor(lab, proxy):
     jump.cut_connections()
 
     wait_until(lambda: peer_log(laptop).count("The next command") > refusals, "the peer to give up")
-    assert "run this command in a terminal" in frogzmq(laptop, "jobs")
+    assert "run frogzmq in a terminal" in frogzmq(laptop, "jobs")
+    assert "The SSH tunnel to ws1 is closed" in frogzmq(laptop, "doctor", code=1)
     assert "Logging in to ws1" in frogzmq(laptop, *RUN, env=env)
     frogzmq(laptop, *RUN, env=env)
     assert (laptop.home / "prompts").read_text() == "\n" * 3
@@ -106,7 +108,7 @@ def test_the_laptop_may_go_offline_only_once_the_workers_reach_each_other(lab):
 
     for name in ("ws1", "ws2"):
         lab[name].write("go", "")
-    lab["ws2"].accept_only("tcp dport 22", f"ip saddr {lab['ws1'].address}")
+        lab[name].accept_only("tcp dport 22", f"ip saddr != {laptop.address}")
 
     wait_until(lambda: "relay" not in frogzmq(laptop, "add", "ws1"), "a direct link", 300)
     assert "can go offline" in frogzmq(laptop, *launch, "--queue", "plain.py", "quick", "out")
