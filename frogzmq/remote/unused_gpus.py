@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import sys
 from collections.abc import Mapping
 from concurrent.futures import wait
+from importlib.machinery import PathFinder
 
 from frogzmq.errors import ConfigError
 from frogzmq.platform.gpus import GpuDriver, read_driver
@@ -76,7 +76,7 @@ def _installation_advice(driver: GpuDriver, torch: str) -> str:
     if build is None:
         return "No supported torch suits this driver. Have an administrator install version 525 or later."
     command = [sys.executable, "-m", "pip", "install"]
-    if importlib.util.find_spec("pip") is None:
+    if PathFinder.find_spec("pip") is None:  # the import hook of setuptools would warn
         command.insert(2, "uv")
     release = torch.partition("+")[0]
     if build == "cu130" and release.startswith("2.8."):  # it is older than CUDA 13
