@@ -13,7 +13,6 @@ from typing import Any, Protocol
 
 import zmq
 
-from frogzmq.core.connections.contact import is_loopback
 from frogzmq.daemon.bandwidth.ack_meter import AckMeter, StreamId
 from frogzmq.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES
 from frogzmq.daemon.bandwidth.scheduler import Lane
@@ -106,5 +105,6 @@ class AckRequester:
 
 
 def _is_within_machine(link: Link | ReturnLink) -> bool:
-    # An encrypted connection over loopback does not count, because it may be relayed or tunneled.
-    return is_loopback(link.lane_set.host) and not link.encrypted
+    # An encrypted inbound connection from a loopback address does not count, because it may be relayed.
+    host = link.lane_set.host
+    return (host.startswith("127.") or host == "::1") and (isinstance(link, Link) or not link.encrypted)
