@@ -176,7 +176,7 @@ def test_peer_with_no_connection_in_either_direction_is_reached_through_a_relay(
 
 
 @pytest.mark.parametrize("is_relayed", [True, False])
-def test_an_idle_link_looks_for_another_path_only_if_it_is_relayed(is_relayed):
+def test_an_idle_link_tries_another_path_only_if_it_is_relayed(is_relayed):
     alice = attached()
     carol = identity(3, "carol", endpoints=["tcp://10.0.0.3:7000", "tcp://10.0.1.3:7000"])
     link = f"via://{BOB.peer}/{carol.peer}" if is_relayed else carol.endpoints[0]
