@@ -175,14 +175,21 @@ def test_result_is_identical_across_twenty_runs_with_long_delays(pool: Pool, dty
 # ------------------------------------------------------------------------------ exhaustive tests
 @pytest.mark.slow
 @pytest.mark.exhaustive
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("order", ORDERS)
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
-def test_every_placement_in_every_cell(pool: Pool, size: int, order: str) -> None:
-    for index, placement in enumerate(placements(size)):
-        small = [spec for count in SMALL for spec in all_calls(count, size)]
-        check(pool, placement, small, order=order, seed=index, delays=DELAYS_S[index % 3 :])
-        check(pool, placement, all_calls(100_003, size)[index % 5 :: 5], order=order, seed=index, depth=4)
+@pytest.mark.parametrize(
+    ("index", "placement"),
+    [
+        pytest.param(index, placement, id="".join(map(str, placement)))
+        for size in range(1, 6)
+        for index, placement in enumerate(placements(size))
+    ],
+)
+def test_every_placement_in_every_cell(pool: Pool, index: int, placement: list[int], order: str) -> None:
+    size = len(placement)
+    small = [spec for count in SMALL for spec in all_calls(count, size)]
+    check(pool, placement, small, order=order, seed=index, delays=DELAYS_S[index % 3 :])
+    check(pool, placement, all_calls(100_003, size)[index % 5 :: 5], order=order, seed=index, depth=4)
 
 
 @pytest.mark.slow
