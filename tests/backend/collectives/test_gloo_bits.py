@@ -197,6 +197,7 @@ def test_all_sizes_match_gloo(pool: Pool, placement: list[int]):
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
 @pytest.mark.exhaustive
+@pytest.mark.timeout(1800)
 def test_every_cell_matches_gloo_at_5_million_elements(pool: Pool, placement: list[int]):
     for name in DTYPE_NAMES:
         check(pool, placement, (BIG,), names=(name,))
