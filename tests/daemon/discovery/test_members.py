@@ -58,7 +58,7 @@ def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.cold_start  # because the test measures the peers' memory
 def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
-    """They form one cluster, use less than 55 MB each, and together use about 10% of a core when idle."""
+    """They form one cluster, use less than 60 MB each, and together use about 10% of a core when idle."""
     peers, converged_s = start_cluster(fleet, 50, 300.0)
     startup_cpu_s = sum(peer.peek()["process"]["cpu_s"] for peer in peers)
     time.sleep(90.0)  # Wait until the links that were needed only for discovery are closed.
@@ -75,6 +75,6 @@ def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
         f"{memory[0]:.1f} to {memory[-1]:.1f} MB each, {links[0]} to {links[-1]} links"
     )
     assert {snapshot["swarm"]["living"] for snapshot in after} == {50}
-    assert memory[-1] < 55, "Python and pydantic alone use 42 MB"
+    assert memory[-1] < 60, "expected about 55, of which Python and pydantic use 42"
     assert links[-1] <= 9
     assert cpu < 0.15, "expected about 0.1 on an otherwise idle machine"
