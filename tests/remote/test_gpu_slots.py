@@ -109,6 +109,7 @@ def site(tmp_path, monkeypatch):
 
 
 @pytest.mark.table("queue")
+@pytest.mark.timeout(600)
 def test_jobs_get_different_gpus_and_stopping_one_leaves_the_other_training(site):
     laptop = site.laptop
     first = site.run("first", 0.1)
