@@ -154,8 +154,8 @@ def test_offline_machines_cost_little_and_are_reconnected_when_they_return(net: 
         # Four machines return. The delay between redials is at most 30 s.
         cluster.bring_online(cluster.refusing[:2], cluster.silent[:2])
         here.wait_for(lambda snapshot: snapshot["swarm"]["living"] == 7, 60)
-        # The others return at once. Known hosts all connect to each other, so these 1,275 pairs keep the
-        # test machine's cores busy, for three minutes if it has two slow ones.
+        # The others return at once. All 51 peers then connect to each other, which can take minutes because
+        # they share one CPU. The simulator's test_reconnecting.py checks the duration in virtual time.
         cluster.bring_online(cluster.refusing[2:], cluster.silent[2:])
         online_time = time.monotonic()
         here.wait_for(lambda snapshot: snapshot["swarm"]["living"] == 51, 900)

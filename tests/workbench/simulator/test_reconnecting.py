@@ -138,6 +138,28 @@ def test_first_contact_after_an_unnoticed_outage_restores_all_links(outage_s: fl
         assert office.seconds_until_connected() < 3.5
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", SEEDS)
+def test_48_offline_machines_that_return_at_once_join_within_a_minute(seed: int) -> None:
+    """Only the laptop knows their addresses, so they depend on its redials."""
+    office = Office(seed)
+    laptop = office.laptop
+    offline = [Machine(office, f"offline{number}", number) for number in range(5, 53)]
+    office.machines += offline
+    office.peers |= {machine.name: machine for machine in offline}
+    for machine in offline:
+        office.network.partition(laptop.name, machine.name)
+        laptop.add_known_host(machine)
+    office.world.advance(300)
+    members = laptop.core.membership.members
+    assert members.live_count == 4
+    for machine in offline:
+        office.network.heal(laptop.name, machine.name)
+    office.world.run(lambda: members.live_count == 52, limit_s=60)
+    office.world.advance(30)
+    assert {machine.core.membership.members.live_count for machine in office.machines} == {52}
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_discovered_address_replaces_a_link_that_still_counts_as_up(seed: int) -> None:
     office = Office(seed)
