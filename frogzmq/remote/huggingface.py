@@ -25,6 +25,7 @@ from frogzmq.remote.concurrency import in_background
 
 PREFIX = "hf:"
 OFFLINE_VARIABLE = "HF_HUB_OFFLINE"
+_KERNELS_VARIABLE = "USE_HUB_KERNELS"
 OFFLINE_NOTICE = (
     "Hugging Face libraries ran in offline mode, because a model is shared. They find the shared models and "
     "those cached on this machine. To allow downloads and uploads, add --env HF_HUB_OFFLINE=0."
@@ -223,7 +224,7 @@ def _download(
     repository: str, revision: str, cached: list[str], env: Mapping[str, str], log: Callable[[str], None]
 ) -> list[str]:
     """Download the files that ``cached`` lacks, and return those of the complete model."""
-    if env.get(OFFLINE_VARIABLE, "").upper() in ("1", "ON", "YES", "TRUE"):
+    if _is_offline(env):
         raise ConfigError(f"{OFFLINE_VARIABLE} is set. Unset it to allow the download.")
     try:
         import huggingface_hub
@@ -255,6 +256,10 @@ def _download(
         ) from None
 
 
+def _is_offline(env: Mapping[str, str]) -> bool:
+    return env.get(OFFLINE_VARIABLE, "").upper() in ("1", "ON", "YES", "TRUE")
+
+
 def _files_to_download(repository: str, available: list[str], cached: list[str]) -> list[str]:
     files = [file for file in needed_files(available) if not file.startswith("runs/")]
     if _has_weights(cached):  # do not download the same weights in a second format
@@ -280,7 +285,8 @@ def prepare_cache(cache: Path, models: Mapping[str, Path], env: Mapping[str, str
     directories are real, so nothing that the job downloads ends up in a checkout or in the owner's cache.
 
     The job runs in offline mode unless ``env`` sets ``HF_HUB_OFFLINE``. Otherwise every load would wait for
-    the Hub, and would download the model again if it has a newer commit.
+    the Hub, and would download the model again if it has a newer commit. On a GPU, Transformers also loads
+    kernels from the Hub, and raises offline if one is not cached. Those are off unless ``env`` enables them.
 
     Args:
         cache: A directory for this job only. Calling this function again updates it.
@@ -301,7 +307,10 @@ def prepare_cache(cache: Path, models: Mapping[str, Path], env: Mapping[str, str
         for name, checkout in models.items():
             _mirror(checkout.absolute(), cache / _directory_name(_parse_name(name)[0]), may_copy=True)
     variables = {name: os.fspath(cache) for name in ("HF_HUB_CACHE", *filter(env.get, _CACHE_OVERRIDES))}
-    return {**variables, OFFLINE_VARIABLE: env.get(OFFLINE_VARIABLE) or "1"}
+    variables[OFFLINE_VARIABLE] = env.get(OFFLINE_VARIABLE) or "1"
+    if _is_offline(variables):
+        variables[_KERNELS_VARIABLE] = env.get(_KERNELS_VARIABLE) or "0"
+    return variables
 
 
 def _mirror(source: Path, target: Path, *, may_copy: bool) -> None:

@@ -185,6 +185,9 @@ def test_a_job_finds_the_shared_and_the_owners_models_offline(
     online = huggingface.prepare_cache(tmp_path / "job", models, env | {"HF_HUB_OFFLINE": "0"})
     variables = huggingface.prepare_cache(tmp_path / "job", models, env)  # again, as after a pause
     assert (online["HF_HUB_OFFLINE"], variables["HF_HUB_OFFLINE"]) == ("0", "1")
+    assert (online.get("USE_HUB_KERNELS"), variables["USE_HUB_KERNELS"]) == (None, "0")
+    chosen = huggingface.prepare_cache(tmp_path / "job", models, env | {"USE_HUB_KERNELS": "1"})
+    assert chosen["USE_HUB_KERNELS"] == "1"
     script = (
         "import os, huggingface_hub as hub\n"
         "for name in 'org/tiny', 'org/own':\n"
