@@ -103,8 +103,12 @@ class Accelerator:
         """Return the bytes that this process could still allocate, or None if that is unknown."""
         module: Any = torch.get_device_module(self.device)
         try:
-            cached = module.memory_reserved(self.device) - module.memory_allocated(self.device)
-            return int(module.mem_get_info(self.device)[0] + cached)
+            allocated = module.memory_allocated(self.device)
+            with suppress(RuntimeError):  # Intel's integrated GPUs and its driver for WSL cannot tell
+                return int(
+                    module.mem_get_info(self.device)[0] + module.memory_reserved(self.device) - allocated
+                )
+            return int(module.get_device_properties(self.device).total_memory - allocated)
         except (AttributeError, RuntimeError):
             return None
 

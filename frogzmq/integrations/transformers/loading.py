@@ -35,14 +35,14 @@ from frogzmq.streaming.collector import Collector, mark_streamable
 from frogzmq.streaming.files import OffloadFile
 from frogzmq.streaming.placement import Budgets, Placement, place
 from frogzmq.streaming.tensor import StreamedTensor
-from frogzmq.tensors.accelerator import available_accelerator
+from frogzmq.tensors.accelerator import accelerator_of, available_accelerator, is_accelerator
 from frogzmq.text import format_bytes
 
 logger = logging.getLogger(__name__)
 
 CALLER = "load_model()"
 _AUTOMATIC_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
-_SERIAL_LOADING_VARIABLE = "HF_DEACTIVATE_ASYNC_LOAD"  # the loader's threads would read all weights at once
+_SERIAL_LOADING_VARIABLE = "HF_DEACTIVATE_ASYNC_LOAD"
 
 _lock = threading.RLock()  # held while the method is replaced
 
@@ -151,12 +151,21 @@ class Loader:
             self.log(placement.describe(str(self.device)))
         if placement.is_streamed:
             stock = partial(self._stream_weights, stock, placement)
-        result = stock(model, state_dict, paths, load_config)
+        with replaced_items(mutable_environment(), self._loader_variables(placement)):
+            result = stock(model, state_dict, paths, load_config)
         mark_streamable(model)
         CastWatcher(model, placement, self.warn)
         # A streamed weight cannot be repacked, and the results must not depend on the budget.
         stop_repacking(model)
         return result
+
+    def _loader_variables(self, placement: Placement) -> dict[str, str]:
+        """Turn off the loader's threads if they would read all streamed weights at once, or crash the device.
+
+        MPS crashes or hangs if they convert weights on it (huggingface/transformers#48029).
+        """
+        needs_one_thread = is_accelerator(self.device) and not accelerator_of(self.device).allows_threads
+        return {_SERIAL_LOADING_VARIABLE: "1"} if placement.is_streamed or needs_one_thread else {}
 
     def _stream_weights(
         self, stock: Any, placement: Placement, model: Any, state_dict: Any, paths: Any, load_config: Any
@@ -170,7 +179,7 @@ class Loader:
         # The stock loader reserves device memory for these keys.
         resident = sorted(model.state_dict().keys() - collector.names)
         load_config = self._keep_on_host(model, collector.names, load_config)
-        with replaced_items(mutable_environment(), {_SERIAL_LOADING_VARIABLE: "1"}), collector.collecting():
+        with collector.collecting():
             return stock(model, checkpoint.tensors or state_dict, paths, load_config, resident)
 
     def _keep_on_host(self, model: Any, names: list[str], load_config: Any) -> Any:
