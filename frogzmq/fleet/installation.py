@@ -156,28 +156,50 @@ class Installation:
         importlib.invalidate_caches()
 
     def _stage(self, libraries: Mapping[str, str]) -> None:
-        missing = [requirement for name, requirement in libraries.items() if not find_installed(name)]
+        missing = {name: requirement for name, requirement in libraries.items() if not find_installed(name)}
         if self.is_current() and not missing:
             return
         self._check_replaceable()
-        self._notify(f"Preparing {', '.join([f'frogzmq {frogzmq.__version__}', *missing])} in {self.prefix}.")
+        packages = ", ".join([f"frogzmq {frogzmq.__version__}", *missing.values()])
+        self._notify(f"Preparing {packages} in {self.prefix}.")
         self._wheel.write_bytes(bundle.make_wheel(self._bundle))
         torch = find_installed("torch")
         if missing:
             self._notify("This may download gigabytes.")
         wheel = f"./{self._wheel.name}"  # pip would interpret some characters of a full path
+        fixed = [wheel]
         if torch and missing:  # so that no framework replaces it
-            missing.append(f"torch=={torch.version}")
-        report = self._work / "report.json"
-        self._pip_install("--dry-run", f"--report={report}", wheel, *missing)
-        resolved = [row["metadata"] for row in json.loads(report.read_bytes())["install"]]
-        files.remove(report)
-        pins = [f"{row['name']}=={row['version']}" for row in resolved if row["name"] != "frogzmq"]
+            fixed.append(f"torch=={torch.version}")
+        try:
+            pins = self._resolve([*fixed, *missing.values()])
+        except ConfigError:
+            available = [self._available(name, requirement) for name, requirement in missing.items()]
+            if available == list(missing.values()):
+                raise
+            pins = self._resolve([*fixed, *available])
+            substitutes = ", ".join(sorted(pin for pin in pins if pin.partition("==")[0] in missing))
+            self._notify(f"Its Python or system lacks some of those versions, so it gets {substitutes}.")
         self._pip_install(f"--root={self._new}", "--ignore-installed", "--no-deps", wheel, *pins)
         self._check_dependents()
         check = _IMPORT_CHECK + (", frogzmq.team.team" if torch or "torch" in libraries else "")
         command = [sys.executable, "-c", check, *self.staged_sites]
         run(command, "The new build cannot be imported there:", cwd=self._new)
+
+    def _resolve(self, requirements: Sequence[str]) -> list[str]:
+        """Return pins for the packages that pip would install, except for frogzmq."""
+        report = self._work / "report.json"
+        self._pip_install("--dry-run", f"--report={report}", *requirements)
+        resolved = [row["metadata"] for row in json.loads(report.read_bytes())["install"]]
+        files.remove(report)
+        return [f"{row['name']}=={row['version']}" for row in resolved if row["name"] != "frogzmq"]
+
+    def _available(self, name: str, requirement: str) -> str:
+        """Return ``requirement``, or a wider one if pip has no such version for this Python and system."""
+        try:
+            self._pip_install("--dry-run", "--no-deps", requirement)
+        except ConfigError:
+            return f"torch>={bundle.oldest_torch(self._bundle)}" if name == "torch" else name
+        return requirement
 
     def _check_replaceable(self) -> None:
         installed = self._installed()

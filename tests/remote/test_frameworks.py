@@ -23,8 +23,8 @@ def test_only_known_frameworks_from_an_index_are_named(tmp_path):
 @pytest.mark.parametrize(
     ("present", "declared", "expected"),
     [
-        (["torch"], [], {"trl==3", "peft==2"}),
-        (["peft"], ["numpy"], {"numpy", "trl==3"}),
+        (["torch"], [], {"trl<=3", "peft<=2"}),
+        (["peft"], ["numpy"], {"numpy", "trl<=3"}),
         (["torch"], ["peft"], {"peft", "trl"}),
         (["trl"], [], set()),
     ],

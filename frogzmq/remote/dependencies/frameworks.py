@@ -25,13 +25,16 @@ def framework_versions(installed: Installed) -> dict[str, str]:
 
 
 def with_frameworks(wanted: Requirements, frameworks: Mapping[str, str], base: Installed) -> Requirements:
-    """Add the missing ``LocalEnvironment.frameworks``. If the project chooses a framework, none is pinned."""
+    """Add the missing ``LocalEnvironment.frameworks``. If the project chooses a framework, none is pinned.
+
+    The launching machine's versions are upper bounds, because this machine's Python may be too old for them.
+    """
     if base.get(next(iter(frameworks))):
         return wanted
     declared = {item.name for item in (*wanted.dependencies, *wanted.constraints)}
     is_pinned = not declared & (frameworks.keys() - {"torch"})
     added = [
-        Dependency(name, SpecifierSet(frameworks[name] if is_pinned else ""))
+        Dependency(name, SpecifierSet(frameworks[name].replace("==", "<=") if is_pinned else ""))
         for name in FRAMEWORKS
         if name in frameworks and name != "torch" and not base.get(name)
     ]

@@ -95,6 +95,19 @@ def test_a_dependency_is_upgraded_and_restored(run, tmp_path):
     assert (contents(site), sorted(site.rglob("*"))) == before
 
 
+def test_a_library_that_this_python_lacks_is_replaced_and_the_others_keep_their_versions(run, tmp_path):
+    for name, version in [("torch", "2.7"), ("torch", "2.16"), ("trl", "1"), ("trl", "2"), ("peft", "1")]:
+        write_wheel(tmp_path, name, version, "dep")
+
+    libraries = {"torch": "torch==2.13", "trl": "trl==1", "peft": "peft==2"}
+    output = run(f"installation._IMPORT_CHECK = '#'; new.stage({libraries}); new.apply()")
+
+    assert "lacks some of those versions, so it gets peft==1, torch==2.16, trl==1." in output
+    installed = {path.stem for path in tmp_path.glob("env/lib/*/site-packages/*.dist-info")}
+    assert installed >= {"peft-1", "torch-2.16", "trl-1"}
+    assert "No matching distribution found for other" in run("new.stage({'other': 'other==1'})")
+
+
 @pytest.mark.table("ssh")
 def test_a_crash_after_the_old_metadata_was_moved_is_repaired(run):
     crash = "import os; new.stage({}); os.link = lambda *_: os._exit(1); new.apply(); print('survived')"
