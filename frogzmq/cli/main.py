@@ -664,13 +664,13 @@ def doctor(
 ) -> None:
     """Diagnose problems on this machine or on the connection to another one, and suggest fixes.
 
-    Without PEER, check the open-file limit, shared memory, keys, disk space, the running peer and its
-    connections. With PEER, check the versions, the route in each direction, the delivery of large messages
-    (MTU problems) and the bandwidth.
+    Without PEER, check the GPU's driver, the open-file limit, shared memory, keys, disk space, the running
+    peer and its connections. With PEER, check the versions, the route in each direction, the delivery of
+    large messages (MTU problems) and the bandwidth.
 
-    With --device, run collectives, DDP and a Team with a join, a checkpoint and a resume on the accelerator,
-    compare the results with the CPU's, and print a report for a bug tracker. This takes less than a minute
-    and does not use the running peer.
+    With --device, run a forward and backward pass and a Triton kernel on each GPU. Then run collectives, DDP
+    and a Team with a join, a checkpoint and a resume on the first, compare the results with the CPU's, and
+    print a report for a bug tracker. This takes less than a minute and does not use the running peer.
 
     Each result is marked ok, note or BAD. The exit code is 1 if any result is BAD or the device is missing.
     """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tempfile
 import time
@@ -18,6 +19,7 @@ from frogzmq.compat import module_command
 from frogzmq.config import runtime_dir, state_dir
 from frogzmq.core.connections.contact import is_loopback
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.findings import Finding
 from frogzmq.fleet import bundle, routes
 from frogzmq.fleet.agent import Command, trust
 from frogzmq.fleet.installation import run
@@ -39,13 +41,26 @@ CONNECT_TIMEOUT_S = 60.0
 TEST_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 0.5
 _TEST_SCRIPT = """\
+import json
+import os
+
 import torch
 import torch.distributed as dist
 
-dist.init_process_group("frogzmq")
-dist.all_reduce(torch.ones(1, device=torch.accelerator.current_accelerator(check_available=True)))
-dist.destroy_process_group()
-print(f"The test job passed with torch {torch.__version__}.")
+from frogzmq.workbench.device_checks.probe import probe_devices
+
+device = torch.accelerator.current_accelerator(check_available=True)
+findings = []
+if device is not None:
+    names = [f"{device.type}:{index}" for index in range(torch.accelerator.device_count())]
+    findings = probe_devices(names, os.environ)
+if all(finding.state != "bad" for finding in findings):
+    dist.init_process_group("frogzmq")
+    dist.all_reduce(torch.ones(1, device=device))
+    dist.destroy_process_group()
+print(f"torch={torch.__version__}")
+for finding in findings:
+    print(f"finding={json.dumps(finding)}")
 """
 
 
@@ -168,7 +183,7 @@ def _trust_machine(state: Path, endpoint: str, machine: Participant) -> None:
 
 
 def _test(runtime: Path | None, machine: Participant) -> None:
-    """Ask for the worker's status, and run a test job unless one has passed there."""
+    """Ask for the worker's status, and run a test job unless one has passed there without a warning."""
     directory = runtime_dir(explicit=runtime)
     worker = machine.worker = _ask_worker(directory, machine)
     login = read_logins(state_dir(directory))[machine.key]
@@ -177,14 +192,24 @@ def _test(runtime: Path | None, machine: Participant) -> None:
         return
     if _is_free(worker):
         try:
-            machine.test_result = _run_test_job(directory, peer_id_of(machine.key))
-            login.model_copy(update={"is_tested": True}).save(state_dir(directory))
-            return
+            torch, problems = _run_test_job(directory, peer_id_of(machine.key))
         except ConfigError:
             worker = _ask_worker(directory, machine)  # it may have taken a queued job first
             if _is_free(worker):
                 raise
+        else:
+            machine.test_result = _describe_test(torch, problems)
+            login.model_copy(update={"is_tested": not problems}).save(state_dir(directory))
+            return
     machine.test_result = f"No test job was run. {_refusal(worker) or 'It is running another job.'}"
+
+
+def _describe_test(torch: str, problems: list[Finding]) -> str:
+    """Return the result of a test job with its warnings. Raise ``ConfigError`` if a device has failed."""
+    if failures := [problem.text for problem in problems if problem.state == "bad"]:
+        raise ConfigError("\n".join(["The test job failed.", *failures]))
+    warnings = [f"warning: {problem.text}" for problem in problems]
+    return "\n".join([f"The test job passed with torch {torch}.", *warnings])
 
 
 def _refusal(worker: WorkerStatus) -> str:
@@ -211,10 +236,13 @@ def _ask_worker(directory: Path, machine: Participant) -> WorkerStatus:
             time.sleep(POLL_INTERVAL_S)
 
 
-def _run_test_job(directory: Path, peer: str) -> str:
+def _run_test_job(directory: Path, peer: str) -> tuple[str, list[Finding]]:
+    """Return the version of the worker's torch, and the problems of its devices."""
     with tempfile.TemporaryDirectory() as project:
         Path(project, "test_job.py").write_text(_TEST_SCRIPT)
         options = [f"--runtime-dir={directory.absolute()}", f"--on={peer}", "--nproc-per-node=1"]
         command = [*module_command("frogzmq"), "run", *options, f"--job=test-{peer[:6]}", "test_job.py"]
         output = run(command, "The test job failed.", TEST_TIMEOUT_S, cwd=Path(project))
-    return "".join(re.findall("The test job passed.*", output)).strip()
+    findings = [Finding(*json.loads(fields)) for fields in re.findall(r"finding=(\[.*\])", output)]
+    torch = "".join(re.findall(r"torch=(\d\S*)", output)[:1])
+    return torch, [finding for finding in findings if finding.state != "ok"]

@@ -120,11 +120,13 @@ class Daemons:
         return Launch(python=words[0].replace("$$", "$"), env=systemd.unit_variables(unit) | own)
 
     def has_new_gpus(self, env: Mapping[str, str]) -> bool:
-        """Return whether the worker runs on the CPU, but would find GPUs or another cause after a restart."""
+        """Return whether the worker cannot use its GPUs, and a restart would fix that or find a new cause."""
         with suppress(FrogError), open_cluster(self._runtime) as cluster:
             status = cluster.ask(next(machine for machine in cluster.machines if machine.is_local))
-            if isinstance(status, WorkerStatus) and status.devices == []:
-                return explain_unused_gpus(env) not in status.gpu_problem or accelerators.count(env) > 0
+            if isinstance(status, WorkerStatus) and (status.devices == [] or status.gpu_problem):
+                if problem := explain_unused_gpus(env):
+                    return problem.text not in status.gpu_problem
+                return accelerators.count(env) > 0
         return False
 
     def _has_unit(self, role: Role) -> bool:

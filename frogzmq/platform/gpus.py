@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple, TypeAlias
+
+Capability: TypeAlias = tuple[int, int]  # the major and minor version of a GPU's architecture
 
 
 @dataclass
@@ -45,11 +48,16 @@ class GpuReader:
         return gpus if self._is_initialized else None
 
 
+class GpuModel(NamedTuple):
+    name: str
+    capability: Capability
+
+
 @dataclass
 class GpuDriver:
-    """NVIDIA's driver, and the names of its GPUs."""
+    """NVIDIA's driver, and its GPUs."""
 
-    gpus: list[str]
+    gpus: list[GpuModel]
     version: str = ""
     cuda_major: int = 0  # the newest major version of CUDA that it supports
     is_mismatched: bool = False  # whether the kernel still runs the driver from before an update
@@ -62,8 +70,11 @@ def read_driver() -> GpuDriver:
     try:
         pynvml.nvmlInit()
         handles = map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount()))
-        names = list(map(pynvml.nvmlDeviceGetName, handles))
+        gpus = [
+            GpuModel(pynvml.nvmlDeviceGetName(handle), pynvml.nvmlDeviceGetCudaComputeCapability(handle))
+            for handle in handles
+        ]
         cuda_major = pynvml.nvmlSystemGetCudaDriverVersion() // 1000
-        return GpuDriver(names, pynvml.nvmlSystemGetDriverVersion(), cuda_major)
+        return GpuDriver(gpus, pynvml.nvmlSystemGetDriverVersion(), cuda_major)
     except pynvml.NVMLError as error:
         return GpuDriver([], is_mismatched=error.value == pynvml.NVML_ERROR_LIB_RM_VERSION_MISMATCH)

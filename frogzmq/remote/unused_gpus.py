@@ -1,85 +1,105 @@
-"""Explains why torch does not use the GPUs that NVIDIA's driver lists."""
+"""Explains why torch cannot use the GPUs that NVIDIA's driver lists, without running anything on them."""
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Mapping
 from concurrent.futures import wait
-from importlib.machinery import PathFinder
 
 from frogzmq.errors import ConfigError
-from frogzmq.platform.gpus import GpuDriver, read_driver
-from frogzmq.platform.processes import shell_command
+from frogzmq.findings import Finding
+from frogzmq.platform.gpus import Capability, GpuDriver, read_driver
 from frogzmq.remote import accelerators
 from frogzmq.remote.concurrency import in_background
 from frogzmq.remote.names import join_names
+from frogzmq.remote.torch_builds import installation_advice
 
 DRIVER_TIMEOUT_S = 30.0
-# A driver runs the builds for all minor versions of its CUDA. By the major version that it supports:
-_TORCH_BUILDS = {13: "cu130", 12: "cu126"}
 _SCRIPT = """\
 import sys
 sys.path[:] = filter(None, sys.path)
 import json, torch
-failure = None
-if not torch.accelerator.is_available():
-    try:
+failure, architectures, capabilities = None, [], []
+try:
+    if not torch.accelerator.is_available():
         failure = "it finds no device"
         torch.cuda.init()
-    except Exception as error:
-        failure = str(error).partition("\\n")[0]
-print("\\naccelerators=" + json.dumps([torch.__version__, torch.version.cuda, failure]))
+    elif torch.version.cuda:
+        architectures = torch.cuda.get_arch_list()
+        capabilities = list(map(torch.cuda.get_device_capability, range(torch.cuda.device_count())))
+except Exception as error:
+    failure = str(error).partition("\\n")[0]
+answer = [torch.__version__, torch.version.cuda, failure, architectures, capabilities]
+print("\\naccelerators=" + json.dumps(answer))
 """
 
 
-def explain_unused_gpus(env: Mapping[str, str]) -> str:
-    """Return why a process with the variables ``env`` gets no GPU although there is one, if that is so."""
+def explain_unused_gpus(env: Mapping[str, str]) -> Finding | None:
+    """Return why a process with the variables ``env`` cannot use a GPU, if that is so.
+
+    The finding is a note if jobs run on the CPU instead, and bad if they fail.
+    """
     reading = in_background(read_driver)
     if not wait([reading], DRIVER_TIMEOUT_S).done:
-        return "The NVIDIA driver does not answer. Check `nvidia-smi`."
+        return Finding("note", "The NVIDIA driver does not answer.", "Check `nvidia-smi`.")
     driver = reading.result()
     if driver.is_mismatched:
-        return "The NVIDIA driver was updated, so jobs run on the CPU until the machine is rebooted."
-    if not driver.gpus or not (cause := _find_cause(driver, env)):
-        return ""
-    names = join_names(dict.fromkeys(driver.gpus))
-    return f"The NVIDIA driver lists {names}, but jobs run on the CPU. {cause}"
-
-
-def _find_cause(driver: GpuDriver, env: Mapping[str, str]) -> str:
+        text = "The NVIDIA driver was updated, so jobs run on the CPU until the machine is rebooted."
+        return Finding("note", text)
+    if not driver.gpus:
+        return None
     selection = env.get("CUDA_VISIBLE_DEVICES", "0")
     first = selection.partition(",")[0].strip()
     if not first.startswith(("GPU-", "MIG-")) and first not in map(str, range(len(driver.gpus))):
-        return f"CUDA_VISIBLE_DEVICES={selection!r} selects no GPU."
+        return _on_the_cpu(driver, f"CUDA_VISIBLE_DEVICES={selection!r} selects no GPU.")
+    return _examine_torch(driver, env)
+
+
+def _examine_torch(driver: GpuDriver, env: Mapping[str, str]) -> Finding | None:
     try:
-        torch, cuda, failure = json.loads(accelerators.ask_torch("use", _SCRIPT, env))
+        torch, cuda, failure, architectures, visible = json.loads(accelerators.ask_torch("use", _SCRIPT, env))
     except ConfigError as error:
-        return f"{error} Check that {sys.executable} can import torch."
+        return _on_the_cpu(driver, str(error), f"Check that {sys.executable} can import torch.")
     if failure is None:
-        return ""
+        return _check_kernels(driver, torch, architectures, list(map(tuple, visible)))
+    advice = installation_advice(driver, [gpu.capability for gpu in driver.gpus], torch)
     if not cuda:
-        return f"torch {torch} was built without CUDA. {_installation_advice(driver, torch)}"
+        return _on_the_cpu(driver, f"torch {torch} was built without CUDA.", advice)
     if int(cuda.partition(".")[0]) > driver.cuda_major:
-        return (
-            f"Driver {driver.version} is too old for torch {torch}, which needs CUDA {cuda}. "
-            f"{_installation_advice(driver, torch)}"
-        )
-    return (
-        f"torch {torch} cannot start CUDA: {failure.rstrip('.')}. Check that `nvidia-modprobe -u -c 0` works "
-        "and that this user may open the GPU's device files, or reboot."
+        cause = f"Driver {driver.version} is too old for torch {torch}, which needs CUDA {cuda}."
+        return _on_the_cpu(driver, cause, advice)
+    return _on_the_cpu(
+        driver,
+        f"torch {torch} cannot start CUDA: {failure.rstrip('.')}.",
+        "Check that `nvidia-modprobe -u -c 0` works and that this user may open the GPU's device files, or "
+        "reboot.",
     )
 
 
-def _installation_advice(driver: GpuDriver, torch: str) -> str:
-    build = next((name for major, name in _TORCH_BUILDS.items() if major <= driver.cuda_major), None)
-    if build is None:
-        return "No supported torch suits this driver. Have an administrator install version 525 or later."
-    command = [sys.executable, "-m", "pip", "install"]
-    if PathFinder.find_spec("pip") is None:  # the import hook of setuptools would warn
-        command.insert(2, "uv")
-    release = torch.partition("+")[0]
-    if build == "cu130" and release.startswith("2.8."):  # it is older than CUDA 13
-        build = "cu128"
-    command += [f"torch=={release}+{build}", "--index-url", f"https://download.pytorch.org/whl/{build}"]
-    return f"To install a build that suits the driver, run `{shell_command(command)}`."
+def _on_the_cpu(driver: GpuDriver, cause: str, fix: str = "") -> Finding:
+    names = join_names(dict.fromkeys(gpu.name for gpu in driver.gpus))
+    return Finding("note", f"The NVIDIA driver lists {names}, but jobs run on the CPU. {cause}", fix)
+
+
+def _check_kernels(
+    driver: GpuDriver, torch: str, architectures: list[str], visible: list[Capability]
+) -> Finding | None:
+    """Report the visible GPUs for which this build of torch, with these ``architectures``, has no kernels."""
+    unsupported = [
+        gpu
+        for gpu in driver.gpus
+        if gpu.capability in visible and not any(_runs_on(name, gpu.capability) for name in architectures)
+    ]
+    if not unsupported or not architectures:
+        return None
+    names = ("{} (compute capability {}.{})".format(gpu.name, *gpu.capability) for gpu in unsupported)
+    text = f"torch {torch} has no kernels for {join_names(dict.fromkeys(names))}, so jobs fail there."
+    return Finding("bad", text, installation_advice(driver, visible, torch))
+
+
+def _runs_on(architecture: str, gpu: Capability) -> bool:
+    """Machine code (``sm_86``) runs on later GPUs of its major version, and PTX (``compute_86``) on all."""
+    major, minor = divmod(int(re.sub(r"\D", "", architecture)), 10)
+    return (major, minor) <= gpu and (major == gpu[0] or architecture.startswith("compute"))

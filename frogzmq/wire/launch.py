@@ -524,7 +524,7 @@ class WorkerStatus(WireModel):
     health: Text = ""  #: Why it or its devices are set aside, and for how long; empty if none is.
     polled_by: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)] | None = None
     """The workers that ask it for queued jobs. None if it has just started, or if there are too many."""
-    gpu_problem: Text = ""  #: Why it does not use the GPUs that its driver lists; empty if it does.
+    gpu_problem: Text = ""  #: Why jobs cannot use its GPUs; empty if they can.
     port: U63 = 0  #: The TCP port of its peer.
     direct_links: Annotated[dict[HexId, bool], Field(max_length=limits.JOB_WORKERS)] = Field(default={})
     """For the machines that its peer has tried to reach: whether they have a link that needs no relay."""

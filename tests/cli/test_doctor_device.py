@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from support import device
+from support import device, hardware
 from support.commands import frogzmq
 from support.fleet import ROOT
 
@@ -28,6 +30,8 @@ def load():
     if "frogzmq.workbench.device_checks" in " ".join(sys.orig_argv):  # not in the peer
         from support import device
         device.register(like_mps={like_mps})
+        if "computation" in sys.orig_argv[-1]:
+            return
         rank = int(sys.orig_argv[-2])
         {fault}
 """
@@ -67,7 +71,7 @@ def test_a_working_device_passes_without_using_the_running_peer(
     install("", like_mps)
     monkeypatch.setenv("FROGZMQ_NNODES", "4")  # as in the shell of a job
     output = frogzmq(tmp_path / "runtime", "doctor", "--device")
-    assert results(output) == ["ok Collectives", "ok DDP", "ok Gradients", "ok Team"]
+    assert results(output) == ["ok Computation", "ok Collectives", "ok DDP", "ok Gradients", "ok Team"]
     assert f"torch:    {torch.__version__}" in output
     assert f"Device:   testdevice:0 (Simulated accelerator)\nCopies:   {copies}" in output
     assert re.search(
@@ -81,7 +85,7 @@ def test_a_working_device_passes_without_using_the_running_peer(
 def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callable[[str], None]) -> None:
     install("device.Event.synchronize = lambda self: None")
     output = frogzmq(tmp_path, "doctor", "--device", "testdevice:0", code=1)
-    assert results(output) == ["BAD Collectives", "BAD DDP", "BAD Gradients", "BAD Team"]
+    assert results(output) == ["ok Computation", "BAD Collectives", "BAD DDP", "BAD Gradients", "BAD Team"]
     assert "The result of all_reduce in torch.float16 differs from the CPU's" in output
     assert "bug report" in output
 
@@ -100,7 +104,7 @@ def test_a_device_whose_events_do_not_wait_fails(tmp_path: Path, install: Callab
 def test_a_late_copy_fails_the_team(tmp_path, install, like_mps, fault, finding):
     install(fault, like_mps)
     output = frogzmq(tmp_path, "doctor", "--device", code=1)
-    assert results(output) == ["ok Collectives", "ok DDP", "ok Gradients", "BAD Team"]
+    assert results(output) == ["ok Computation", "ok Collectives", "ok DDP", "ok Gradients", "BAD Team"]
     assert re.search(f"BAD  Team: {finding}", output), output
 
 
@@ -126,6 +130,21 @@ def test_a_crash_is_reported(tmp_path: Path, install: Callable[[str], None]) -> 
     install("device.Event.synchronize = lambda self: (print('driver error', flush=True), os._exit(7))")
     output = frogzmq(tmp_path, "doctor", "--device", code=1)
     assert "BAD  Collectives: The process exited with code 7.\n     | driver error" in output
+
+
+@hardware.required
+def test_a_gpu_without_kernels_gets_a_remedy_instead_of_a_request_for_a_bug_report(tmp_path):
+    env = os.environ | hardware.install("GTX 1080 Ti", tmp_path / "machine")
+    program = (
+        "from frogzmq.cli.doctor import device_report as it; it.DEADLINE_S = 240; exit(it.report_device(''))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=env, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, results(done.stdout)) == (1, ["BAD Computation"]), done.stdout + done.stderr
+    assert "failed on cuda:0. RuntimeError: CUDA error: no kernel image" in done.stdout
+    assert "whl/cu126" in done.stdout
+    assert "bug report" not in done.stdout
 
 
 def test_a_hang_is_reported(

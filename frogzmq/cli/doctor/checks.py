@@ -6,6 +6,7 @@ import platform
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,6 @@ from typing import Any
 import frogzmq
 from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
 from frogzmq.cli.doctor import system_checks
-from frogzmq.cli.doctor.system_checks import Finding
 from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.feed import read_state_once
@@ -25,9 +25,11 @@ from frogzmq.config import environment, load_config, runtime_dir, state_dir, unk
 from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.findings import Finding
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.platform import system
 from frogzmq.platform.processes import is_alive
+from frogzmq.remote import accelerators
 from frogzmq.remote.unused_gpus import explain_unused_gpus
 from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.runtime import directories, last_failure
@@ -40,6 +42,7 @@ from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.reports import printable
+from frogzmq.workbench.device_checks.probe import check_compiler
 
 MIN_DISK_BYTES = 16 << 20  # less free disk space is reported
 # Test data for detecting an MTU (maximum packet size) problem. It is large enough to need full-size packets,
@@ -60,9 +63,7 @@ def doctor(runtime: Path | None, other: str) -> bool:
     bad = False
     for finding in findings:
         bad |= finding.state == "bad"
-        print({"ok": "ok   ", "note": "note ", "bad": "BAD  "}[finding.state] + finding.message, flush=True)
-        if finding.fix:
-            print("     -> " + finding.fix.replace("\n", "\n        "))
+        print(finding.render(), flush=True)
     return bad
 
 
@@ -71,8 +72,7 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     """Check this machine's software, limits, keys and disks, and its peer if one is running."""
     yield _check_software()
     yield system_checks.describe_system()
-    if problem := explain_unused_gpus(environment()):
-        yield Finding("note", problem)
+    yield from _check_gpus()
     for text in unknown_variables():
         yield Finding("note", text)
     yield system_checks.check_open_file_limit()
@@ -117,6 +117,16 @@ def _check_software() -> Finding:
         torch = "torch not installed (this machine can run a peer, but no ranks)"
     python = platform.python_version()
     return Finding("ok", f"frogzmq {frogzmq.__version__}, protocol {PROTOCOL}, Python {python}, {torch}")
+
+
+def _check_gpus() -> Iterator[Finding]:
+    """Check what is known without running anything on the GPUs, which ``--device`` does."""
+    env = environment()
+    if problem := explain_unused_gpus(env):
+        yield problem
+    with suppress(ConfigError):
+        if (problem := check_compiler(env)) and accelerators.count(env):
+            yield problem
 
 
 def _check_configured_ports() -> Iterator[Finding]:

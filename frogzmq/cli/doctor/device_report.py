@@ -1,7 +1,7 @@
 """``frogzmq doctor --device``: checks an accelerator, and prints a report for a bug tracker.
 
-The checks are in ``frogzmq.workbench.device_checks``. They run in two subprocesses, so a driver that crashes
-or hangs cannot prevent the report. Those use a temporary peer on loopback, which no other job can see.
+The checks are in ``frogzmq.workbench.device_checks``. They run in subprocesses, so a driver that crashes or
+hangs cannot prevent the report. The two ranks use a temporary peer on loopback, which no other job can see.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from frogzmq.compat import module_command
 from frogzmq.config import environment
 from frogzmq.errors import FrogError
 from frogzmq.runtime.control import ControlConnection
+from frogzmq.workbench.device_checks.probe import probe_devices
 
 DEADLINE_S = 50.0  # leaves time to stop the processes within a minute
 EXIT_TIMEOUT_S = 2.0  # for each process
@@ -99,7 +100,7 @@ def _read_records(path: Path, ranks: Ranks, deadline: float) -> Iterator[dict[st
 
 
 def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | None:
-    """Print the records as they arrive. Return whether a check failed, or None if there is no device."""
+    """Print the records as they arrive. Return whether a check failed, or None if no device can be used."""
     failed = False
     running = "Startup"
     for record in _read_records(directory / "results", ranks, deadline):
@@ -109,9 +110,10 @@ def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | Non
             case {"unavailable": reason}:
                 print(f"\n{reason}")
                 return None
+            case {"devices": devices}:
+                if not _probe(devices, deadline):
+                    return None
             case {"started": check}:
-                if running == "Startup":
-                    print()
                 running = check
             case {"passed": summary}:
                 print(f"ok   {running}: {summary}", flush=True)
@@ -122,6 +124,14 @@ def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | Non
                 return failed
     _print_unfinished(running, ranks, directory)
     return True
+
+
+def _probe(devices: list[str], deadline: float) -> bool:
+    """Print whether the devices can compute, and return whether all can. The ranks continue meanwhile."""
+    timeout_s = max(round(deadline - time.monotonic()), 1)
+    findings = probe_devices(devices, environment(), timeout_s)
+    print("", *(finding.render() for finding in findings), sep="\n", flush=True)
+    return all(finding.state != "bad" for finding in findings)
 
 
 def _print_unfinished(check: str, ranks: Ranks, directory: Path) -> None:

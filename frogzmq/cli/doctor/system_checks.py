@@ -4,25 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Literal, NamedTuple
 
 from frogzmq import platform
 from frogzmq.addresses import candidate_addresses
 from frogzmq.files import disk_of
+from frogzmq.findings import Finding
 from frogzmq.memory.arena import arena_directories, remove_stale_arena, remove_stale_arenas
 from frogzmq.platform import files, processes, shared_memory, system, wsl
 from frogzmq.text import format_bytes
 
 MIN_OPEN_FILES = 4096  # a lower open-file limit is reported
 MIN_SHM_BYTES = 1 << 30  # less space for shared memory is reported
-
-
-class Finding(NamedTuple):
-    """The result of one check. ``fix`` is advice for the user, or empty if there is none."""
-
-    state: Literal["ok", "note", "bad"]
-    message: str
-    fix: str = ""
 
 
 def describe_system() -> Finding:

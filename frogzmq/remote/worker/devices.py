@@ -57,7 +57,7 @@ class DeviceCache:
     """Caches torch's answers for a worker with the variables ``env``. Any thread may call the methods."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
-        self.problem = ""  # why the GPUs that the driver lists are not used
+        self.problem = ""  # why jobs cannot use the machine's GPUs
         self._env = env
         self._lock = threading.RLock()
         self._counts: dict[frozenset[tuple[str, str]], Future[int]] = {}
@@ -98,19 +98,34 @@ class DeviceCache:
             devices[index] = devices[index].model_copy(update={"free_bytes": free.get(uuid)})
         return devices
 
-    def _explain(self) -> str:
-        if problem := explain_unused_gpus(self._env):
-            return limits.clip(f"{problem} After a repair, repeat `frogzmq add`, or restart the worker.")
-        return ""
+    def _explain(self, count: int, failure: Exception | None = None) -> str:
+        """Return why jobs cannot use the GPUs. ``failure`` is the error that counting them has raised."""
+        try:
+            finding = explain_unused_gpus(self._env)
+        except Exception as error:
+            finding, failure = None, failure or error
+        if finding is not None and (finding.state == "bad" or not count):  # its GPUs may not be NVIDIA's
+            problem = finding.text
+        elif isinstance(failure, ConfigError):
+            problem = str(failure)
+        elif failure is not None:
+            problem = f"Examining the GPUs raised {failure!r}. Run `frogzmq doctor --device` there."
+        else:
+            return ""
+        return limits.clip(f"{problem} After a repair, repeat `frogzmq add`, or restart the worker.")
 
     def _take_inventory(self) -> Inventory:
         try:
-            count = self.count(self._env).result()
-        except Exception:
-            self.problem = self._explain()
+            inventory = self._ask_torch()
+        except Exception as error:
+            self.problem = self._explain(0, error)
             self._retry_at = time.monotonic() + RETRY_INTERVAL_S
             raise
-        self.problem = "" if count else self._explain()
+        self.problem = self._explain(len(inventory.devices))
+        return inventory
+
+    def _ask_torch(self) -> Inventory:
+        count = self.count(self._env).result()
         inventory = Inventory(Kind.CUDA, [Device(name=f"GPU {index}") for index in range(count)])
         with suppress(ConfigError):
             if count and len((described := accelerators.describe(self._env)).devices) == count:

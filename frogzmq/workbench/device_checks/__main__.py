@@ -46,7 +46,7 @@ def find_device(name: str) -> torch.device:
             "This build of torch supports only the CPU. Install one for your GPU from pytorch.org."
             if built_for is None
             else f"This build of torch supports {built_for.type}. Check the driver, and variables such as "
-            "CUDA_VISIBLE_DEVICES."
+            "CUDA_VISIBLE_DEVICES. For an NVIDIA GPU, `frogzmq doctor` names the cause."
         )
         raise ConfigError(f"No accelerator was found, so nothing was checked. {advice}")
     try:
@@ -62,6 +62,13 @@ def find_device(name: str) -> torch.device:
     return torch.device(device.type, device.index or 0)
 
 
+def list_devices(device: torch.device, name: str) -> list[str]:
+    """Return the devices to probe: the one that the user has named, or else all of the default type."""
+    if name or device == CPU:
+        return [str(device)]
+    return [f"{device.type}:{index}" for index in range(torch.get_device_module(device).device_count())]
+
+
 def describe_torch() -> str:
     toolkits = {"CUDA": "cuda", "ROCm": "hip", "XPU": "xpu"}
     parts = [str(torch.__version__)]
@@ -71,12 +78,13 @@ def describe_torch() -> str:
     return ", ".join(parts)
 
 
-def record_device(rank: Rank) -> None:
+def record_device(rank: Rank, name: str) -> None:
     rank.record(fact="Device", value=describe_device(rank.device))
     if rank.device != CPU:
         is_asynchronous = accelerator_of(rank.device).is_asynchronous
         copies = "asynchronous, through pinned memory" if is_asynchronous else "blocking, in one thread"
         rank.record(fact="Copies", value=copies)
+    rank.record(devices=list_devices(rank.device, name))
 
 
 def run_check(rank: Rank, name: str) -> bool:
@@ -118,7 +126,7 @@ def main(parent: str, directory: str, number: str, name: str) -> None:
         time.sleep(0.05)
     client = Client()  # starts the peer, and keeps it running between the checks
     with nullcontext() if rank.device == CPU else accelerator_of(rank.device).select():
-        record_device(rank)
+        record_device(rank, name)
         passed = {name: run_check(rank, name) for name in CHECKS}
     rank.record(finished=True)
     client.close(True, "finished")

@@ -4,9 +4,10 @@ import json
 import re
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
-from support import fake_driver
+from support import fake_driver, hardware
 from support.ssh_lab import PYTHON_VERSION
 from support.upgrades import (
     build_of,
@@ -240,6 +241,40 @@ def test_a_gpu_is_reported_as_unused_until_torch_is_repaired(lab, wheel):
     frogzmq(ws1, "worker", "pause")  # this torch cannot run the test job
     output = frogzmq(laptop, "add", "ws1")
     assert "Worker ws1: GPU 0" in output
+    assert "warning" not in output
+
+
+@hardware.required
+@pytest.mark.table("ssh")
+def test_the_test_job_asks_the_gpu_until_nothing_is_left_to_repair(lab, wheel, tmp_path):
+    laptop, ws1 = lab.laptop, lab["ws1"]
+    for machine in (laptop, ws1):
+        machine.make_environment("env", wheel)
+    ws1.write(ws1.bin / "gcc", "", mode=0o755)
+
+    def imitate(name):
+        hardware.install(name, tmp_path / name)
+        for path in filter(Path.is_file, (tmp_path / name).rglob("*")):
+            if path.parent.name != "bin":
+                ws1.write(package_of(ws1).parent / path.relative_to(tmp_path / name), path.read_text())
+
+    imitate("GTX 1080 Ti")
+    ws1.write(package_of(ws1).with_name("headers.pth"), "import imitated_headers\n")
+    output = frogzmq(laptop, "add", "ws1", "--python", "env/bin/python", code=1)
+    assert "A forward and backward pass failed on cuda:0" in output
+    assert "whl/cu126" in output
+    assert "has no kernels for GTX 1080 Ti" in frogzmq(laptop, "jobs")
+
+    imitate("GTX 1080 Ti with cu126")
+    headers = package_of(ws1).with_name("include") / "Python.h"
+    headers.unlink()
+    output = frogzmq(laptop, "add", "ws1")
+    assert "The test job passed" in output
+    assert output.count("warning: Triton: It needs Python's headers") == output.count("warning") == 1, output
+
+    ws1.write(headers, "")
+    output = frogzmq(laptop, "add", "ws1")
+    assert "The test job passed" in output
     assert "warning" not in output
 
 

@@ -40,6 +40,7 @@ def driver(monkeypatch):
     inventory = Inventory(Kind.CUDA, [Device(name="Card")] * 3, ["c", "b", "a"])
     monkeypatch.setattr(accelerators, "count", Mock(return_value=3))
     monkeypatch.setattr(accelerators, "describe", lambda env: inventory)
+    monkeypatch.setattr(devices, "explain_unused_gpus", lambda env: None)
     monkeypatch.setattr(devices, "READING_INTERVAL_S", 0.001)
     monkeypatch.setattr(devices, "MAX_READING_AGE_S", HOUR_S)
     monkeypatch.setattr(devices, "FIRST_READING_TIMEOUT_S", HOUR_S)
@@ -87,7 +88,6 @@ def test_the_amount_is_unknown_without_nvml(driver):
 
 
 def test_a_machine_without_gpus_does_not_watch_their_memory(driver, monkeypatch):
-    monkeypatch.setattr(devices, "explain_unused_gpus", lambda env: "")
     accelerators.count.return_value = 0
     assert free_bytes(devices.DeviceCache({})) == []
     pynvml.nvmlInit.assert_not_called()

@@ -1,0 +1,112 @@
+"""Checks that torch and Triton can compute on devices, for ``frogzmq add`` and ``frogzmq doctor``.
+
+Each check runs ``computation`` in a separate process, because a failure can hang or end the process.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import sysconfig
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, wait
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from frogzmq import platform
+from frogzmq.errors import ConfigError
+from frogzmq.findings import Finding
+from frogzmq.remote import accelerators
+from frogzmq.remote.concurrency import in_background
+from frogzmq.remote.unused_gpus import explain_unused_gpus
+
+EXIT_TIMEOUT_S = 2.0  # a process that is stuck in a driver may survive being killed
+_SCRIPT = """\
+import sys
+sys.path[:] = filter(None, sys.path)
+from frogzmq.workbench.device_checks import computation
+computation.report(computation.{check}, {device!r})
+"""
+_MASKS = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}  # of the devices that Triton supports
+_NEEDS_TRITON = "TRL's losses, torch.compile and some of torch's operators then fail on a GPU."
+_WITHOUT_TRITON = "To train without it instead, uninstall Triton and set USE_HUB_KERNELS=0."
+
+
+def probe_devices(
+    devices: Sequence[str], env: Mapping[str, str], timeout_s: float = accelerators.TIMEOUT_S
+) -> list[Finding]:
+    """Run a forward and backward pass on each device, such as ``cuda:1``, and a kernel if Triton is there."""
+
+    def start(check: str, device: str) -> Future[str]:
+        script = _SCRIPT.format(check=check, device=device)
+        return in_background(lambda: accelerators.ask_torch("use", script, env, timeout_s))
+
+    passes = {device: start("train", device) for device in devices}
+    kernels = {device: start("run_kernel", device) for device in devices if _uses_triton(device)}
+    cause = in_background(lambda: explain_unused_gpus(env))
+    running: list[Future[Any]] = [*passes.values(), *kernels.values(), cause]
+    wait(running, timeout_s + EXIT_TIMEOUT_S)
+    findings = []
+    for device in devices:
+        if failure := _failure(passes[device]):
+            text = f"Computation: A forward and backward pass failed on {device}. {failure}"
+            findings.append(Finding("bad", text, _remedy(device, cause)))
+            continue
+        findings.append(
+            Finding("ok", f"Computation: A forward and backward pass on {device} matches the CPU.")
+        )
+        if device in kernels:
+            findings.append(_triton_finding(device, _failure(kernels[device]), env))
+    return list(dict.fromkeys(findings))
+
+
+def check_compiler(env: Mapping[str, str]) -> Finding | None:
+    """Report if Triton is installed, but lacks the C compiler or the headers that it needs."""
+    if not platform.IS_LINUX or find_spec("triton") is None:  # its port to Windows includes a compiler
+        return None
+    compilers = [env["CC"]] if "CC" in env else ["gcc", "clang"]
+    if not any(shutil.which(compiler, path=env.get("PATH")) for compiler in compilers):
+        missing = "a C compiler"
+    elif not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
+        missing = "Python's headers"
+    else:
+        return None
+    packages = "gcc libc6-dev python{}.{}-dev".format(*sys.version_info)
+    return Finding(
+        "note",
+        f"Triton: It needs {missing}, which this machine lacks. {_NEEDS_TRITON}",
+        f"On Debian or Ubuntu, run `sudo apt install {packages}`. {_WITHOUT_TRITON}",
+    )
+
+
+def _uses_triton(device: str) -> bool:
+    return device.partition(":")[0] in _MASKS and find_spec("triton") is not None
+
+
+def _failure(check: Future[str]) -> str:
+    """Return a sentence about why a check has failed, or an empty string if it has passed."""
+    if not check.done():
+        return "The process did not end."
+    try:
+        return " ".join(json.loads(check.result()))
+    except ConfigError as error:
+        return str(error)
+
+
+def _remedy(device: str, cause: Future[Finding | None]) -> str:
+    if cause.done() and not cause.exception() and (finding := cause.result()):
+        return finding.text
+    remedy = "Check that it has free memory, and that its driver and this build of torch support it."
+    if mask := _MASKS.get(device.partition(":")[0]):
+        remedy += f" To keep jobs off it, leave it out of {mask}."
+    return remedy
+
+
+def _triton_finding(device: str, failure: str, env: Mapping[str, str]) -> Finding:
+    if not failure:
+        return Finding("ok", f"Triton: It compiled and ran a kernel on {device}.")
+    text = f"Triton: It cannot run a kernel on {device}. {failure} {_NEEDS_TRITON}"
+    fix = f"Check that the C compiler works, and that Triton supports this GPU. {_WITHOUT_TRITON}"
+    return check_compiler(env) or Finding("note", text, fix)
