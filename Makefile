@@ -12,8 +12,7 @@ JOBS ?=
 TABLES ?=
 PLATFORMS_CACHE ?= .platforms
 BIN = $(VENV)/bin
-# Some pinned versions need Python 3.11. On Python 3.10, pip chooses the versions.
-PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" if sys.version_info >= (3, 11) else "")')
+PINS = -c constraints.txt
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile $(PINS)
 # pip would compile on one core, including the packages' own tests. Like pip, this ignores files that do not compile.
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
@@ -121,12 +120,12 @@ bench: $(STAMP)
 comparison: $(ECOSYSTEM)
 	@$(BIN)/python tools/comparison $(ARGS)
 
-# Python 3.10 also needs tomli, and Windows colorama. Torch selects CUDA's libraries, and pip cannot replace itself.
+# Python 3.10 also needs tomli, and Windows colorama. pip cannot replace itself.
 constraints: $(STAMP)
-	mkdir -p build && cp constraints.txt build/pins.txt
+	mkdir -p build && sed -n 's/ ;.*//; /==/p' constraints.txt > build/pins.txt
 	printf 'colorama\ntomli\n' | $(BIN)/uv pip compile --quiet pyproject.toml - --all-extras --python-version 3.11 \
-	  --no-annotate --no-emit-package pip --custom-compile-command 'make constraints' -o build/pins.txt $(ARGS)
-	grep -vE '^(cuda-|nvidia-(cu|nccl|nv)|triton==)' build/pins.txt > constraints.txt
+	  --no-annotate --no-header --no-emit-package pip -o build/pins.txt $(ARGS)
+	$(BIN)/python tools/generate/constraints.py build/pins.txt > constraints.txt
 
 format: $(STAMP)
 	$(BIN)/ruff check --fix .

@@ -12,15 +12,32 @@ run --on all``. Machines can join, leave or fail at any time. Apart from the imp
 # A worker installs these if it lacks them. For --4bit, add "bitsandbytes>=0.51".
 #
 # /// script
-# dependencies = ["accelerate>=1.16,<2", "datasets", "peft>=0.22", "transformers>=5.27,<6", "trl>=1.20"]
+# dependencies = [
+#     "accelerate>=1.15,<2", "datasets", "peft>=0.21", "transformers>=5.20,<6", "trl>=1.14",
+#     "accelerate>=1.16; python_version >= '3.11'",
+#     "peft>=0.22; python_version >= '3.11'",
+#     "transformers>=5.27; python_version >= '3.11'",
+#     "trl>=1.20; python_version >= '3.11'",
+# ]
 # ///
 
 import argparse
 import math
+import os
+import shutil
 import sys
+import sysconfig
 import warnings
 from importlib.util import find_spec
 from pathlib import Path
+
+# On a GPU, TRL computes its loss with Triton, which needs a C compiler and Python's headers. If it finds no
+# Triton, as on macOS and Windows, it computes the same loss in plain PyTorch.
+if not (
+    (shutil.which(os.environ.get("CC", "gcc")) or shutil.which("clang"))
+    and Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists()
+):
+    sys.modules["triton"] = None
 
 import frogzmq.integrations.transformers  # first, so that each process can get its own GPU
 
@@ -67,6 +84,13 @@ if args.four_bit and not find_spec("bitsandbytes"):
         "--4bit needs bitsandbytes. Run `pip install bitsandbytes`. To have workers install it, add it to "
         f"the dependencies at the top of {parser.prog}."
     )
+has_gpu = torch.cuda.is_available()
+# TRL's loss multiplies bfloat16 into float32. NVIDIA's GPUs can from RTX 30 on, and AMD's with torch 2.10.
+has_bf16 = has_gpu and torch.cuda.is_bf16_supported(including_emulation=False)
+if torch.version.hip and torch.__version__ < "2.10":
+    has_bf16 = False
+if args.dtype == "bfloat16" and has_gpu and not has_bf16:
+    parser.error("TRL cannot use --dtype bfloat16 on this GPU. Use float32 or float16 on all machines.")
 reading = {name: vars(args)[name] for name in ("columns", "encoding", "max_length", "eval_samples")}
 if args.paragraphs and any(value is not None for value in reading.values()):
     parser.error("--paragraphs cannot be combined with other options that change the samples.")
@@ -87,7 +111,9 @@ except training_data.DataError as error:
 steps = data.steps_for(args.epochs, args.batch_size) if args.epochs else args.steps or 30
 print(data.summary, data.describe_coverage(steps, args.batch_size), sep="\n")
 
-has_gpu = torch.cuda.is_available()
+# Transformers renamed this option after its last release for Python 3.10.
+is_renamed = hasattr(SFTConfig, "activation_checkpointing")
+checkpointing = {"activation_checkpointing" if is_renamed else "gradient_checkpointing": has_gpu}
 micro_batch_size = max(size for size in range(1, args.micro_batch_size + 1) if args.batch_size % size == 0)
 config = SFTConfig(
     output_dir=args.output,
@@ -103,12 +129,13 @@ config = SFTConfig(
     save_steps=10,
     save_total_limit=2,
     # With 4 bits, bf16 would also convert the adapter, and members without a GPU could not join.
-    bf16=has_gpu and args.dtype != "float16" and not args.four_bit,
+    bf16=has_bf16 and args.dtype != "float16" and not args.four_bit,
     fp16=has_gpu and args.dtype == "float16",
-    activation_checkpointing=has_gpu,
     dataloader_pin_memory=has_gpu,
+    **checkpointing,
 )
-loading = {"dtype": getattr(torch, args.dtype), "max_memory": args.max_memory}
+# On a GPU, Transformers would download kernels, some of which need Triton.
+loading = {"dtype": getattr(torch, args.dtype), "max_memory": args.max_memory, "use_kernels": False}
 if args.four_bit:
     loading["quantization_config"] = BitsAndBytesConfig(
         load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=args.dtype

@@ -107,10 +107,7 @@ def test_the_version_is_written_once_and_has_a_changelog_entry() -> None:
 
 
 def test_constraints_pin_every_dependency() -> None:
-    lines = (ROOT / "constraints.txt").read_text().splitlines()
-    pins = dict(
-        line.lower().replace("_", "-").split("==") for line in lines if line and not line.startswith("#")
-    )
+    pins = dict(re.findall(r"^([\w.-]+)==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE))
     wanted = list(PROJECT["project"]["dependencies"])
     for extra in PROJECT["project"]["optional-dependencies"].values():
         wanted += [each for each in extra if not each.startswith("frogzmq[")]

@@ -48,7 +48,7 @@ def lowest(requirements: Iterable[Requirement]) -> list[str]:
 
 def pinned(names: Iterable[str]) -> list[str]:
     """Pin each package to its version in ``constraints.txt``."""
-    lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if "==" in line]
+    lines = re.findall(r"^[\w.-]+==\S+", (ROOT / "constraints.txt").read_text(), re.MULTILINE)  # no markers
     pins = {canonicalize_name(line.partition("==")[0]): line for line in lines}
     pins[canonicalize_name("pip")] = "pip"  # a pin there would replace the pip that is reading the file
     return sorted({pins[canonicalize_name(name)] for name in names})

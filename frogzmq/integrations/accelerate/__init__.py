@@ -11,7 +11,7 @@ from frogzmq.integrations.launchers import hide_launcher
 from frogzmq.integrations.turns import patch_main_process_first
 from frogzmq.integrations.versions import require_version
 
-require_version("accelerate", (1, 16), "accelerate")
+require_version("accelerate", (1, 15), "accelerate")
 hide_launcher()
 patch_main_process_first(import_module("accelerate.state").PartialState)
 
