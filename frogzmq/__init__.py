@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from frogzmq.team.state.checkpoint import Checkpoint
     from frogzmq.team.team import Team
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 __all__ = [
     "Checkpoint",
