@@ -34,7 +34,7 @@ from pathlib import Path
 # On a GPU, TRL computes its loss with Triton, which needs a C compiler and Python's headers. If it finds no
 # Triton, as on macOS and Windows, it computes the same loss in plain PyTorch.
 if not (
-    (shutil.which(os.environ.get("CC", "gcc")) or shutil.which("clang"))
+    shutil.which(os.environ.get("CC") or shutil.which("gcc") or "clang")
     and Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists()
 ):
     sys.modules["triton"] = None
@@ -85,12 +85,15 @@ if args.four_bit and not find_spec("bitsandbytes"):
         f"the dependencies at the top of {parser.prog}."
     )
 has_gpu = torch.cuda.is_available()
-# TRL's loss multiplies bfloat16 into float32. NVIDIA's GPUs can from RTX 30 on, and AMD's with torch 2.10.
-has_bf16 = has_gpu and torch.cuda.is_bf16_supported(including_emulation=False)
-if torch.version.hip and torch.__version__ < "2.10":
-    has_bf16 = False
-if args.dtype == "bfloat16" and has_gpu and not has_bf16:
-    parser.error("TRL cannot use --dtype bfloat16 on this GPU. Use float32 or float16 on all machines.")
+# TRL's loss multiplies 16-bit values into float32. NVIDIA's GPUs before the RTX 30 series can do that only
+# with float16, and AMD's need torch 2.10.
+gpu_dtypes = ["float32"]
+if has_gpu and not (torch.version.hip and torch.__version__ < "2.10"):
+    gpu_dtypes.append("float16")
+    if torch.cuda.is_bf16_supported(including_emulation=False):
+        gpu_dtypes.append("bfloat16")
+if has_gpu and args.dtype not in gpu_dtypes:
+    parser.error(f"TRL cannot use --dtype {args.dtype} here. Use {' or '.join(gpu_dtypes)} on all machines.")
 reading = {name: vars(args)[name] for name in ("columns", "encoding", "max_length", "eval_samples")}
 if args.paragraphs and any(value is not None for value in reading.values()):
     parser.error("--paragraphs cannot be combined with other options that change the samples.")
@@ -129,7 +132,7 @@ config = SFTConfig(
     save_steps=10,
     save_total_limit=2,
     # With 4 bits, bf16 would also convert the adapter, and members without a GPU could not join.
-    bf16=has_bf16 and args.dtype != "float16" and not args.four_bit,
+    bf16="bfloat16" in gpu_dtypes and args.dtype != "float16" and not args.four_bit,
     fp16=has_gpu and args.dtype == "float16",
     dataloader_pin_memory=has_gpu,
     **checkpointing,

@@ -140,10 +140,14 @@ def test_different_machines_form_one_team(peer, shared, on_the_cpu, tmp_path):
 
 
 @pytest.mark.table("commands")
-def test_a_bfloat16_model_is_refused_where_the_loss_cannot_use_it(peer, shared, tmp_path):
-    (member,) = run_members(peer, tmp_path, shared, ["T4"], "--dtype bfloat16")
-    assert "Use float32 or float16 on all machines." in member.log
-    assert not hardware.events(tmp_path / "T4")
+@pytest.mark.parametrize(
+    ("name", "dtype", "usable"),
+    [("T4", "bfloat16", "float32 or float16"), ("RX 6800 with torch 2.8", "float16", "float32")],
+)
+def test_a_dtype_is_refused_where_the_loss_cannot_use_it(peer, shared, tmp_path, name, dtype, usable):
+    (member,) = run_members(peer, tmp_path, shared, [name], f"--dtype {dtype}")
+    assert f"Use {usable} on all machines." in member.log
+    assert not hardware.events(tmp_path / name)
 
 
 @pytest.mark.cold_start  # the hooks depend on the order of imports
