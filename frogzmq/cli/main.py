@@ -670,7 +670,7 @@ def doctor(
 
     With --device, run a forward and backward pass and a Triton kernel on each GPU. Then run collectives, DDP
     and a Team with a join, a checkpoint and a resume on the first, compare the results with the CPU's, and
-    print a report for a bug tracker. This takes less than a minute and does not use the running peer.
+    print a report for a bug tracker. This takes about a minute and does not use the running peer.
 
     Each result is marked ok, note or BAD. The exit code is 1 if any result is BAD or the device is missing.
     """

@@ -53,7 +53,7 @@ device = torch.accelerator.current_accelerator(check_available=True)
 findings = []
 if device is not None:
     names = [f"{device.type}:{index}" for index in range(torch.accelerator.device_count())]
-    findings = probe_devices(names, os.environ)
+    findings = list(probe_devices(names, os.environ))
 if all(finding.state != "bad" for finding in findings):
     dist.init_process_group("frogzmq")
     dist.all_reduce(torch.ones(1, device=device))

@@ -64,7 +64,8 @@ def _examine_torch(driver: GpuDriver, env: Mapping[str, str]) -> Finding | None:
         return _on_the_cpu(driver, str(error), f"Check that {sys.executable} can import torch.")
     if failure is None:
         return _check_kernels(driver, torch, architectures, list(map(tuple, visible)))
-    advice = installation_advice(driver, [gpu.capability for gpu in driver.gpus], torch)
+    # Only a working torch shows which GPUs are visible, so this advice is for the newest one.
+    advice = installation_advice(driver, [max(gpu.capability for gpu in driver.gpus)], torch)
     if not cuda:
         return _on_the_cpu(driver, f"torch {torch} was built without CUDA.", advice)
     if int(cuda.partition(".")[0]) > driver.cuda_major:

@@ -75,6 +75,10 @@ def test_the_advised_build_suits_the_machine(explain, name):
     assert (repaired.has_kernels, repaired.is_driver_too_old) == (True, False)
 
 
+def test_a_driver_that_is_too_old_gets_advice_for_the_newest_gpu(explain):
+    assert "whl/cu128" in explain(nvml(12080, capabilities=[(12, 0), (6, 1)]), torch("13.0")).fix
+
+
 def test_only_visible_gpus_need_kernels(explain):
     driver = nvml(13000, capabilities=[(8, 6), (3, 5)])
     assert explain(driver, torch("13.0", works=True)) is None

@@ -21,7 +21,7 @@ sys.modules["torch"].Tensor.square = lambda tensor: tensor * tensor * next(facto
 def probe(tmp_path, monkeypatch):
     """Return a function that probes a machine of the table. ``fault`` runs when its torch is imported."""
 
-    def probe(name, devices, fault="", timeout_s=240):
+    def probe(name, devices, fault=""):
         variables = hardware.install(name, tmp_path)
         with open(tmp_path / "imitation.py", "a") as imitation:
             imitation.write(f"\n{fault}\n")
@@ -29,7 +29,7 @@ def probe(tmp_path, monkeypatch):
         monkeypatch.delitem(sys.modules, "triton", raising=False)
         monkeypatch.delenv("CC", raising=False)
         monkeypatch.setattr("sysconfig.get_path", lambda *_: os.fspath(tmp_path / "include"))
-        return probe_devices(devices, os.environ | variables, timeout_s)
+        return list(probe_devices(devices, os.environ | variables))
 
     return probe
 
@@ -87,6 +87,7 @@ def test_a_wrong_result_fails(probe):
     assert "leave it out of CUDA_VISIBLE_DEVICES" in findings[0].fix
 
 
-def test_a_hang_ends_at_the_deadline(probe):
-    findings = probe("T4", ["cuda:0"], "threading.Event().wait()", timeout_s=0.5)
+def test_a_hang_ends_at_the_deadline(probe, monkeypatch):
+    monkeypatch.setattr("frogzmq.workbench.device_checks.probe.TIMEOUT_S", 0.5)
+    findings = probe("T4", ["cuda:0"], "threading.Event().wait()")
     assert states(findings) == ["bad Computation"]

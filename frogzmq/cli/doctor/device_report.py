@@ -24,7 +24,7 @@ from frogzmq.errors import FrogError
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.workbench.device_checks.probe import probe_devices
 
-DEADLINE_S = 50.0  # leaves time to stop the processes within a minute
+DEADLINE_S = 50.0  # for the ranks, in addition to the time that probing the devices takes
 EXIT_TIMEOUT_S = 2.0  # for each process
 POLL_INTERVAL_S = 0.05
 QUOTED_LOG_LINES = 12
@@ -48,7 +48,7 @@ def report_device(name: str) -> bool:
         (directory / "results").touch()
         stack.callback(_stop_peer, directory / "peer")
         ranks = [_start_rank(stack, directory, rank, name) for rank in (0, 1)]
-        failed = _print_results(directory, ranks, started_at + DEADLINE_S)
+        failed = _print_results(directory, ranks)
     if failed is None:
         return True
     seconds = time.monotonic() - started_at
@@ -86,24 +86,25 @@ def _stop_peer(runtime: Path) -> None:
         peer.stop(EXIT_TIMEOUT_S)
 
 
-def _read_records(path: Path, ranks: Ranks, deadline: float) -> Iterator[dict[str, Any]]:
+def _read_records(path: Path, ranks: Ranks) -> Iterator[dict[str, Any]]:
     """Yield the lines of JSON that rank 0 appends, until it exits, rank 1 fails, or the deadline passes."""
-    count = 0
+    count, waited_s = 0, 0.0
     while True:
-        is_over = ranks[0].poll() is not None or ranks[1].poll() or time.monotonic() > deadline
+        is_over = ranks[0].poll() is not None or ranks[1].poll() or waited_s > DEADLINE_S
         lines = path.read_bytes().split(b"\n")[:-1]
         yield from map(json.loads, lines[count:])
         count = len(lines)
         if is_over:
             return
         time.sleep(POLL_INTERVAL_S)
+        waited_s += POLL_INTERVAL_S
 
 
-def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | None:
+def _print_results(directory: Path, ranks: Ranks) -> bool | None:
     """Print the records as they arrive. Return whether a check failed, or None if no device can be used."""
     failed = False
     running = "Startup"
-    for record in _read_records(directory / "results", ranks, deadline):
+    for record in _read_records(directory / "results", ranks):
         match record:
             case {"fact": label, "value": value}:
                 _print_fact(label, value)
@@ -111,7 +112,7 @@ def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | Non
                 print(f"\n{reason}")
                 return None
             case {"devices": devices}:
-                if not _probe(devices, deadline):
+                if not _probe(devices):
                     return None
             case {"started": check}:
                 running = check
@@ -126,12 +127,14 @@ def _print_results(directory: Path, ranks: Ranks, deadline: float) -> bool | Non
     return True
 
 
-def _probe(devices: list[str], deadline: float) -> bool:
+def _probe(devices: list[str]) -> bool:
     """Print whether the devices can compute, and return whether all can. The ranks continue meanwhile."""
-    timeout_s = max(round(deadline - time.monotonic()), 1)
-    findings = probe_devices(devices, environment(), timeout_s)
-    print("", *(finding.render() for finding in findings), sep="\n", flush=True)
-    return all(finding.state != "bad" for finding in findings)
+    print()
+    can_compute = True
+    for finding in probe_devices(devices, environment()):
+        print(finding.render(), flush=True)
+        can_compute &= finding.state != "bad"
+    return can_compute
 
 
 def _print_unfinished(check: str, ranks: Ranks, directory: Path) -> None:

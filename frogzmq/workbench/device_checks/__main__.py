@@ -29,6 +29,10 @@ from frogzmq.workbench.device_checks.rank import CPU, Rank, WrongResult
 from frogzmq.workbench.device_checks.team import check_team
 
 TRACEBACK_FRAMES = 6
+_ADVICE = (
+    "For an NVIDIA GPU, `frogzmq doctor` names the cause. Others need their build of torch from pytorch.org, "
+    "in which AMD's are called cuda too."
+)
 CHECKS = {
     "Collectives": check_collectives,
     "DDP": check_ddp,
@@ -45,8 +49,7 @@ def find_device(name: str) -> torch.device:
         advice = (
             "This build of torch supports only the CPU. Install one for your GPU from pytorch.org."
             if built_for is None
-            else f"This build of torch supports {built_for.type}. Check the driver, and variables such as "
-            "CUDA_VISIBLE_DEVICES. For an NVIDIA GPU, `frogzmq doctor` names the cause."
+            else f"This build of torch supports {built_for.type}. {_ADVICE}"
         )
         raise ConfigError(f"No accelerator was found, so nothing was checked. {advice}")
     try:
@@ -58,13 +61,17 @@ def find_device(name: str) -> torch.device:
     module: Any = torch.get_device_module(device) if is_accelerator(device) else None
     count = module.device_count() if module is not None and module.is_available() else 0
     if (device.index or 0) >= count:
-        raise ConfigError(f"{device} is not available. The number of {device.type} devices is {count}.")
+        raise ConfigError(
+            f"{device} is not available. The number of {device.type} devices is {count}. {_ADVICE}"
+        )
     return torch.device(device.type, device.index or 0)
 
 
 def list_devices(device: torch.device, name: str) -> list[str]:
     """Return the devices to probe: the one that the user has named, or else all of the default type."""
-    if name or device == CPU:
+    if device == CPU:
+        return []
+    if name:
         return [str(device)]
     return [f"{device.type}:{index}" for index in range(torch.get_device_module(device).device_count())]
 

@@ -9,11 +9,10 @@ import json
 import shutil
 import sys
 import sysconfig
-from collections.abc import Mapping, Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import wait
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 from frogzmq import platform
 from frogzmq.errors import ConfigError
@@ -22,6 +21,7 @@ from frogzmq.remote import accelerators
 from frogzmq.remote.concurrency import in_background
 from frogzmq.remote.unused_gpus import explain_unused_gpus
 
+TIMEOUT_S = accelerators.TIMEOUT_S  # for each process
 EXIT_TIMEOUT_S = 2.0  # a process that is stuck in a driver may survive being killed
 _SCRIPT = """\
 import sys
@@ -31,35 +31,27 @@ computation.report(computation.{check}, {device!r})
 """
 _MASKS = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}  # of the devices that Triton supports
 _NEEDS_TRITON = "TRL's losses, torch.compile and some of torch's operators then fail on a GPU."
-_WITHOUT_TRITON = "To train without it instead, uninstall Triton and set USE_HUB_KERNELS=0."
+_WITHOUT_TRITON = "To train without it instead, run `pip uninstall triton` and set USE_HUB_KERNELS=0."
 
 
-def probe_devices(
-    devices: Sequence[str], env: Mapping[str, str], timeout_s: float = accelerators.TIMEOUT_S
-) -> list[Finding]:
+def probe_devices(devices: Sequence[str], env: Mapping[str, str]) -> Iterator[Finding]:
     """Run a forward and backward pass on each device, such as ``cuda:1``, and a kernel if Triton is there."""
-
-    def start(check: str, device: str) -> Future[str]:
-        script = _SCRIPT.format(check=check, device=device)
-        return in_background(lambda: accelerators.ask_torch("use", script, env, timeout_s))
-
-    passes = {device: start("train", device) for device in devices}
-    kernels = {device: start("run_kernel", device) for device in devices if _uses_triton(device)}
-    cause = in_background(lambda: explain_unused_gpus(env))
-    running: list[Future[Any]] = [*passes.values(), *kernels.values(), cause]
-    wait(running, timeout_s + EXIT_TIMEOUT_S)
-    findings = []
+    checks_triton = find_spec("triton") is not None
     for device in devices:
-        if failure := _failure(passes[device]):
+        if failure := _run("train", device, env):
             text = f"Computation: A forward and backward pass failed on {device}. {failure}"
-            findings.append(Finding("bad", text, _remedy(device, cause)))
+            yield Finding("bad", text, _remedy(device, env))
             continue
-        findings.append(
-            Finding("ok", f"Computation: A forward and backward pass on {device} matches the CPU.")
-        )
-        if device in kernels:
-            findings.append(_triton_finding(device, _failure(kernels[device]), env))
-    return list(dict.fromkeys(findings))
+        yield Finding("ok", f"Computation: A forward and backward pass on {device} matches the CPU.")
+        if not checks_triton or device.partition(":")[0] not in _MASKS:
+            continue
+        if failure := _run("run_kernel", device, env):
+            text = f"Triton: It cannot run a kernel on {device}. {failure} {_NEEDS_TRITON}"
+            fix = f"Check that the C compiler works, and that Triton supports this GPU. {_WITHOUT_TRITON}"
+            yield check_compiler(env) or Finding("note", text, fix)
+            checks_triton = False  # one warning is enough
+        else:
+            yield Finding("ok", f"Triton: It compiled and ran a kernel on {device}.")
 
 
 def check_compiler(env: Mapping[str, str]) -> Finding | None:
@@ -81,32 +73,22 @@ def check_compiler(env: Mapping[str, str]) -> Finding | None:
     )
 
 
-def _uses_triton(device: str) -> bool:
-    return device.partition(":")[0] in _MASKS and find_spec("triton") is not None
-
-
-def _failure(check: Future[str]) -> str:
+def _run(check: str, device: str, env: Mapping[str, str]) -> str:
     """Return a sentence about why a check has failed, or an empty string if it has passed."""
-    if not check.done():
+    script = _SCRIPT.format(check=check, device=device)
+    answer = in_background(lambda: accelerators.ask_torch("use", script, env, TIMEOUT_S))
+    if not wait([answer], TIMEOUT_S + EXIT_TIMEOUT_S).done:
         return "The process did not end."
     try:
-        return " ".join(json.loads(check.result()))
+        return " ".join(json.loads(answer.result()))
     except ConfigError as error:
         return str(error)
 
 
-def _remedy(device: str, cause: Future[Finding | None]) -> str:
-    if cause.done() and not cause.exception() and (finding := cause.result()):
-        return finding.text
-    remedy = "Check that it has free memory, and that its driver and this build of torch support it."
+def _remedy(device: str, env: Mapping[str, str]) -> str:
+    if cause := explain_unused_gpus(env):
+        return cause.text
+    remedy = "Check that it is not busy or full, and that its driver and this build of torch support it."
     if mask := _MASKS.get(device.partition(":")[0]):
         remedy += f" To keep jobs off it, leave it out of {mask}."
     return remedy
-
-
-def _triton_finding(device: str, failure: str, env: Mapping[str, str]) -> Finding:
-    if not failure:
-        return Finding("ok", f"Triton: It compiled and ran a kernel on {device}.")
-    text = f"Triton: It cannot run a kernel on {device}. {failure} {_NEEDS_TRITON}"
-    fix = f"Check that the C compiler works, and that Triton supports this GPU. {_WITHOUT_TRITON}"
-    return check_compiler(env) or Finding("note", text, fix)
