@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 
 @pytest.mark.table("networks", in_ci=["run-15"])
-@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT], ids=int)
 @pytest.mark.parametrize("command", [["bench"], ["run", "--", "sleep", "100"]], ids=["bench", "run"])
 @pytest.mark.cold_start  # The signal is timed to arrive while the ranks are still starting.
 def test_signal_removes_the_lab(tmp_path: Path, command: list[str], signum: signal.Signals) -> None:
