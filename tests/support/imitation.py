@@ -1,7 +1,7 @@
 """Makes the real Transformers, TRL, PEFT and Accelerate take their branches for the GPU in ``machine.json``.
 
 ``support.hardware`` installs this module. All tensors stay on the CPU. Those libraries, scripts and
-``load_model`` are told that they are on the GPU, whereas torch and a team see the CPU. (``support.device``
+``load_model`` see them on the GPU, whereas torch and a team see the CPU. (``support.device``
 tests a team on an accelerator.) The imitation raises where the real machine is known to:
 
 - A build of torch without kernels for the GPU fails on first use (torch/cuda/__init__.py).
@@ -70,15 +70,15 @@ def begin():
     _keep_tensors_on_the_cpu()
 
 
-def _is_told():
+def _sees_gpu():
     """Return whether the code that has called the caller sees the GPU."""
     return sys._getframe(2).f_globals.get("__name__", "").startswith(SEE_THE_GPU)
 
 
-def _tell(owner, name, answer):
+def _override(owner, name, answer):
     """Give this answer to those who see the GPU, and the true one to all others."""
     stock = getattr(owner, name)
-    setattr(owner, name, lambda *args, **kwargs: answer if _is_told() else stock(*args, **kwargs))
+    setattr(owner, name, lambda *args, **kwargs: answer if _sees_gpu() else stock(*args, **kwargs))
 
 
 def _idle(kind):
@@ -113,18 +113,18 @@ def _answer_queries():
         if hasattr(module, name):
             setattr(module, name, lambda *_, answer=answer, **__: answer)
     torch.cuda.random.get_rng_state = lambda *_: answers["get_rng_state"]
-    _tell(torch.accelerator, "current_accelerator", torch.device(machine.gpu.type))
-    _tell(torch.accelerator, "is_available", True)
-    _tell(torch.accelerator, "device_count", 1)
-    _tell(torch.accelerator, "device_index", MagicMock(**{"__exit__.return_value": False}))
+    _override(torch.accelerator, "current_accelerator", torch.device(machine.gpu.type))
+    _override(torch.accelerator, "is_available", True)
+    _override(torch.accelerator, "device_count", 1)
+    _override(torch.accelerator, "device_index", MagicMock(**{"__exit__.return_value": False}))
     torch.Event = _idle(torch.Event)
     if machine.kind == "mps":
-        _tell(torch.backends.mps, "is_available", True)
-        _tell(torch.backends.mps, "is_built", True)
-        _tell(torch.backends.mps, "is_macos_or_newer", True)
+        _override(torch.backends.mps, "is_available", True)
+        _override(torch.backends.mps, "is_built", True)
+        _override(torch.backends.mps, "is_macos_or_newer", True)
     else:
-        _tell(torch.accelerator, "current_stream", MagicMock())
-        _tell(torch.accelerator, "set_stream", None)
+        _override(torch.accelerator, "current_stream", MagicMock())
+        _override(torch.accelerator, "set_stream", None)
         torch.Stream = _idle(torch.Stream)
     if machine.kind == "xpu":
         module.mem_get_info = MagicMock(side_effect=RuntimeError("It doesn't support querying free memory."))
@@ -179,7 +179,7 @@ def _keep_tensors_on_the_cpu():
     def device(tensor):
         real = torch._C.TensorBase.device.__get__(tensor)
         asks_for_the_default = sys._getframe(1).f_code.co_name == "get_torch_context_manager_or_global_device"
-        return machine.gpu if real.type == "cpu" and _is_told() and not asks_for_the_default else real
+        return machine.gpu if real.type == "cpu" and _sees_gpu() and not asks_for_the_default else real
 
     def run_backward(*args, **kwargs):  # torch leaves the mode while it handles backward()
         with OnTheCpu():
