@@ -18,7 +18,7 @@ class CoreSettings:
     """
 
     chunk_bytes: int = 1 << 20
-    """Chunk size limit, doubled for large tensors. Larger chunks need fewer headers but pipeline less."""
+    """Chunk size limit, raised for large tensors. Larger chunks need fewer headers but pipeline less."""
     small_bytes: int = 64 << 10
     """Up to this tensor size, mode `auto` uses a single direct exchange, which saves a round trip."""
     window: int = 64

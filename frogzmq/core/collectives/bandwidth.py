@@ -1,8 +1,8 @@
 """Selects the plan for each operation of a group, based on bandwidths that all machines have agreed on.
 
 Every machine must make the same plan, so measured bandwidths (*rates*) take effect through a versioned table
-with one rate per machine. The table determines the *shares*, which are the relative shard sizes, and the turn
-size (see `plan.spans`). The group's first machine (host 0) coordinates each change:
+with one rate per machine. The table determines the *shares*, which are the relative shard sizes, and the
+size of chunks (see `plan.chunk_size`). The group's first machine (host 0) coordinates each change:
 
 1. Every machine sends its measured bandwidth to the coordinator (`BandwidthReport`).
 2. The coordinator proposes a new table if the gain is large enough (`BandwidthProposal`).
@@ -32,9 +32,9 @@ from frogzmq.core.plan import (
     bottleneck_time,
     is_sharded,
     make_plan,
-    min_turn_bytes,
     owner_shares,
     rooted_shares,
+    slowest_rate,
     uses_sites,
 )
 from frogzmq.types import Descriptor, OpKind
@@ -61,8 +61,8 @@ MAX_SLOWDOWN_FACTOR = 1.05
 WRONG_RATE_FACTOR = 2
 """A rate is considered wrong if the measurement differs from it by this factor. The current shares are then
 compared with the best new shares instead of with equal shares."""
-TURN_CHANGE_FACTOR = 4
-"""A new table is also proposed if the minimum turn size would change by this factor."""
+SLOWEST_CHANGE_FACTOR = 4
+"""A new table is also proposed if the slowest rate changes by this factor, which halves or doubles chunks."""
 SITE_CHANGE_FACTOR = 1.4  # A table with sites is replaced if the rate of a site has changed by this factor.
 # A machine reports its bandwidth immediately if it differs from its last report by this factor.
 REPORT_CHANGE_FACTOR = 1.1
@@ -101,7 +101,6 @@ class BandwidthTable:
     sites: Sites | None = field(init=False)
     shares: list[int] | None = field(init=False)  # Shard sizes for all_reduce, or None for equal shards.
     rooted_shares: list[int] | None = field(init=False)  # Shard sizes for broadcast and reduce.
-    turn_bytes: int | None = field(init=False)
     plans: dict[Descriptor, LocalPlan] = field(default_factory=dict)  # Training repeats a handful of plans.
     cached_pieces: int = 0  # Total number of pieces in `plans`.
 
@@ -109,7 +108,6 @@ class BandwidthTable:
         declared = self.version == 0
         self.shares = owner_shares(self.rates) if declared else shares_if_worthwhile(self.rates)
         self.rooted_shares = rooted_shares(self.rates)
-        self.turn_bytes = min_turn_bytes(self.rates)
         self.sites = None
         if self.site_of:  # Only small operations still have flat plans, and their shares hardly matter.
             self.sites = Sites(self.site_of, tuple(self.rates))
@@ -167,6 +165,8 @@ class GroupPlans:
         self.latest_rates = list(declared)  # On the coordinator, the latest rate of each machine.
         # Whether measurements can change the table. With one or two machines, shares make no difference.
         self.adaptive = 2 < len(declared) <= limits.BANDWIDTH_ROWS
+        # Two machines keep each other's links busy with chunks of any size, so they count as a LAN.
+        self._is_lan = len(declared) <= 2
         self.hold_from: float = math.inf  # The first operation that must wait for the next table.
         self._offered_sites: tuple[int, ...] = ()  # The sites of that table.
         self.deadline = math.inf
@@ -183,6 +183,7 @@ class GroupPlans:
     def on_formed(self, neighbors: Mapping[int, list[int] | None], now: float, out: list[Effect]) -> None:
         """Add the sites to the first table, given the neighbors that each machine knew in advance."""
         self.sites.on_formed(neighbors)
+        self._is_lan |= self.sites.is_one_site(neighbors)
         site_of = self.sites.site_of(neighbors)
         if site_of and self.tables[0].version == 0:
             self.tables[0] = BandwidthTable(0, 0, self._restart_rates(site_of), site_of)
@@ -233,7 +234,7 @@ class GroupPlans:
                 chunk_bytes=settings.chunk_bytes,
                 small_bytes=settings.small_bytes,
                 shares=table.shares if descriptor.kind == OpKind.ALL_REDUCE else table.rooted_shares,
-                turn_bytes=table.turn_bytes,
+                rate_bps=slowest_rate(table.rates, is_lan=self._is_lan),
                 sites=table.sites,
                 site_order=group.options.site_order,
             )
@@ -371,9 +372,8 @@ class GroupPlans:
                 return True
             pairs = zip(current.rates, rates, strict=True)
             return any(not old / SITE_CHANGE_FACTOR < new < old * SITE_CHANGE_FACTOR for old, new in pairs)
-        current_turn = current.turn_bytes or 1
-        best_turn = min_turn_bytes(rates) or 1
-        if not current_turn / TURN_CHANGE_FACTOR < best_turn < current_turn * TURN_CHANGE_FACTOR:
+        change = min(rates) / slowest_rate(current.rates, is_lan=self._is_lan)
+        if not 1 / SLOWEST_CHANGE_FACTOR < change < SLOWEST_CHANGE_FACTOR:
             return True
         shares = shares_if_worthwhile(rates)
         pairs = zip(current.rates, rates, strict=True)

@@ -58,11 +58,15 @@ class GroupSites:
 
     def site_of(self, neighbors: Mapping[int, list[int] | None]) -> tuple[int, ...]:
         """Return each machine's site, or an empty tuple if the sites are unknown or do not affect plans."""
-        known = [row for _, row in sorted(neighbors.items()) if row is not None]
-        if len(known) < len(self._group.identities):
-            return ()
-        site_of = number_sites([set(row) for row in known])
+        site_of = self._number_sites(neighbors)
         return site_of if 1 < len(set(site_of)) < len(site_of) else ()
+
+    def is_one_site(self, neighbors: Mapping[int, list[int] | None]) -> bool:
+        return set(self._number_sites(neighbors)) == {0}
+
+    def _number_sites(self, neighbors: Mapping[int, list[int] | None]) -> tuple[int, ...]:
+        known = [set(row) for _, row in sorted(neighbors.items()) if row is not None]
+        return number_sites(known) if len(known) == len(self._group.identities) else ()
 
     def announce(self, site_of: tuple[int, ...], first_seq: int, out: list[Effect]) -> None:
         """Tell the local ranks if a table that starts with operation `first_seq` changes the sites."""

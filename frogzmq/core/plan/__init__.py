@@ -25,10 +25,11 @@ the intervals of its ranks back to back.
 """
 
 from frogzmq.core.plan.build import PLAN_VERSION, is_sharded, make_plan, uses_sites
+from frogzmq.core.plan.chunk_size import slowest_rate
 from frogzmq.core.plan.local import SYNCHRONIZING_KINDS, LocalPlan
 from frogzmq.core.plan.model import COMBINING_KINDS, Machine, Part, Plan, make_hosts
 from frogzmq.core.plan.routes import Router, Sites
-from frogzmq.core.plan.shares import bottleneck_time, min_turn_bytes, owner_shares, rooted_shares
+from frogzmq.core.plan.shares import bottleneck_time, owner_shares, rooted_shares
 
 __all__ = [
     "COMBINING_KINDS",
@@ -44,8 +45,8 @@ __all__ = [
     "is_sharded",
     "make_hosts",
     "make_plan",
-    "min_turn_bytes",
     "owner_shares",
     "rooted_shares",
+    "slowest_rate",
     "uses_sites",
 ]

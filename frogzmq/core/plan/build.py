@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
+from frogzmq.core.plan.chunk_size import best_chunk_bytes
 from frogzmq.core.plan.layouts import gather_layout, scatter_layout
 from frogzmq.core.plan.model import (
     COMBINING_KINDS,
@@ -30,7 +31,7 @@ from frogzmq.wire.blocks import BLOCK_BYTES
 from frogzmq.wire.limits import CHUNK_BYTES
 
 # All machines must make identical plans, so increment this whenever the planning rules change.
-PLAN_VERSION = 7
+PLAN_VERSION = 8
 TWO_HOST_SHARD_BYTES = 2 << 20
 """The minimum size at which an all_reduce between two machines is sharded.
 
@@ -39,9 +40,9 @@ one half are sent while the inputs of the other half arrive, so sharding adds no
 tensor takes longer than the one-way latency. The drawback is that the operation fails if the other machine
 fails before it has sent its half of the result.
 """
-# For a tensor of at least this many chunks, the chunk size is doubled. The pipeline stays full anyway.
-LARGE_TENSOR_CHUNKS = 48
-TWO_HOST_LARGE_TENSOR_CHUNKS = 16  # Two machines need fewer chunks to fill it.
+# The limit on the chunk size doubles for a tensor of this many chunks, and again for a very large one.
+LARGE_TENSOR_CHUNKS = 16
+VERY_LARGE_TENSOR_CHUNKS = 48
 
 
 def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> Mode:
@@ -99,14 +100,15 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
     chunk_bytes: int,
     small_bytes: int,
     shares: Sequence[float] | None = None,
-    turn_bytes: int | None = None,
+    rate_bps: float | None = None,
     sites: Sites | None = None,
     site_order: bool = False,
 ) -> Plan:
     """Build the plan for one operation.
 
-    `shares` gives the relative shard size of each machine, or is None for equal shards. Without `sites`, the
-    plan is flat. `site_order` allows a plan with routes to reduce site by site, which changes the rounding.
+    `shares` gives the relative shard size of each machine, or is None for equal shards. `rate_bps` is the
+    rate of the slowest link, or None for chunks of the full size. Without `sites`, the plan is flat.
+    `site_order` allows a plan with routes to reduce site by site, which changes the rounding.
 
     Raises:
         Mismatch: If this group cannot run the operation, for example because the root is not a member.
@@ -120,8 +122,13 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
     largest = max(descriptor.input_bytes(part.ranks[0], len(ranks)) for part in parts)
     if not uses_sites(descriptor, mode, small_bytes):
         sites = None
+    turn_bytes = None
     if sites is None:
-        chunk_bytes = _flat_chunk_bytes(descriptor, len(hosts), largest, chunk_bytes)
+        # The other segments of a tensor keep the links busy too.
+        tensor_bytes = prod(descriptor.shape) * descriptor.itemsize if descriptor.segment else largest
+        chunk_bytes = _max_chunk_bytes(tensor_bytes, chunk_bytes)
+        if rate_bps is not None:
+            turn_bytes = best_chunk_bytes(tensor_bytes, len(hosts), rate_bps)
         owners, weights = _owners(descriptor, hosts, resolved_mode, shares)
     else:
         chunk_bytes = min(chunk_bytes, sites.span_bytes(largest))
@@ -162,11 +169,11 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
     return plan if sites is None else Router(plan, sites, mode, site_order).routed
 
 
-def _flat_chunk_bytes(descriptor: Descriptor, hosts: int, part_bytes: int, chunk_bytes: int) -> int:
-    """Return the chunk size of a flat plan, which is doubled for a large tensor."""
-    if descriptor.segment:  # The other segments of the tensor keep the pipeline full too.
-        part_bytes = prod(descriptor.shape) * descriptor.itemsize
-    if part_bytes >= (TWO_HOST_LARGE_TENSOR_CHUNKS if hosts == 2 else LARGE_TENSOR_CHUNKS) * chunk_bytes:
+def _max_chunk_bytes(tensor_bytes: int, chunk_bytes: int) -> int:
+    """Return the limit on the chunks of a flat plan, which is higher for a large tensor."""
+    if tensor_bytes >= VERY_LARGE_TENSOR_CHUNKS * chunk_bytes:
+        return min(4 * chunk_bytes, CHUNK_BYTES)
+    if tensor_bytes >= LARGE_TENSOR_CHUNKS * chunk_bytes:
         return min(2 * chunk_bytes, CHUNK_BYTES)
     return chunk_bytes
 

@@ -15,15 +15,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
+from frogzmq.core.plan.chunk_size import best_chunk_bytes, slowest_rate
 from frogzmq.core.plan.model import Fold, Plan, Route
 from frogzmq.types import REDUCING, Mode, OpKind
 
-MIN_SPAN_BYTES = 16 << 10
 PACED_SPAN_BYTES = 64 << 10  # Even after compression, a chunk of this size is large enough to be paced.
 MAX_SPAN_BYTES = 1 << 20  # The prefix of a float8 span is four times as large, and must fit in a chunk.
-SPAN_S = 0.01  # A chunk is passed on only once it is complete, so it should cross an uplink in this time.
-MIN_SPANS = 12  # Spans shrink if a part would have fewer, so that all links of a route work at the same time.
-MAX_SPANS = 512  # Spans grow beyond that time if a part would have more than this many.
+MIN_SPANS = 12  # Pacing does not justify fewer spans than this, because all links of a route must be busy.
 MAX_GATEWAY_BPS = 500e6
 """If one gateway would have to send more than this to its own site, all machines take turns instead."""
 UNEQUAL_RATE_FACTOR = 1.5  # Measurements are noisy, so uplinks that differ by less are treated as equal.
@@ -68,9 +66,9 @@ class Sites:
 
     def span_bytes(self, part_bytes: int) -> int:
         """Return the size of the spans into which a part of this size is split."""
-        timely_bytes = int(self.slowest_rate / 8 * SPAN_S)
-        preferred_bytes = max(PACED_SPAN_BYTES, timely_bytes, part_bytes // MAX_SPANS)
-        return max(MIN_SPAN_BYTES, min(preferred_bytes, part_bytes // MIN_SPANS, MAX_SPAN_BYTES))
+        stages = 2 * sum(map(len, self.gateways))  # Each gateway passes on prefixes and results.
+        best_bytes = best_chunk_bytes(part_bytes, stages, slowest_rate(self.rates, is_lan=False))
+        return min(max(best_bytes, min(PACED_SPAN_BYTES, part_bytes // MIN_SPANS)), MAX_SPAN_BYTES)
 
 
 class Stage(NamedTuple):

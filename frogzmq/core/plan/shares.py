@@ -1,4 +1,4 @@
-"""Derives the sizes of shards and turns from bandwidths."""
+"""Derives the sizes of shards from bandwidths."""
 
 from __future__ import annotations
 
@@ -18,27 +18,6 @@ from collections.abc import Sequence
 TOTAL_SHARES = 4096  # Shares are integers that sum to this value, so that every machine rounds identically.
 # A link of unknown bandwidth is assumed to be this many times the fastest known link.
 UNKNOWN_RATE_FACTOR = 64.0
-MIN_TURN_BYTES = 16 << 10
-MIN_TURN_S = 0.01
-"""An owner's turn (see `split_spans`) covers at least `MIN_TURN_BYTES`, and at least this many seconds of
-transfer on the slowest link. Each chunk costs the peers' event loops about half a millisecond in total."""
-FAST_LINK_TURN_BYTES = 512 << 10  # Two machines whose turns would be this long use full-size chunks.
-UNKNOWN_RATE_TURN_BYTES = 32 << 10
-"""The minimum turn size if no bandwidth is known. A chunk is forwarded only after it has fully arrived, and a
-large chunk takes seconds on a slow link that ten connections share."""
-
-
-def min_turn_bytes(rates: Sequence[float]) -> int | None:
-    """Return the minimum size of an owner's turn in `split_spans`, or None to use full-size chunks.
-
-    Turns that are short relative to the bandwidth keep all links busy from the start. Two machines keep each
-    other's links busy anyway, and full-size chunks have the lowest overhead. `rates` is in bits per second.
-    """
-    known = [rate for rate in rates if rate > 0]
-    if not known:
-        return UNKNOWN_RATE_TURN_BYTES if len(rates) > 2 else None
-    turn_bytes = max(MIN_TURN_BYTES, int(min(known) / 8 * MIN_TURN_S))
-    return None if len(rates) == 2 and turn_bytes >= FAST_LINK_TURN_BYTES else turn_bytes
 
 
 def bottleneck_time(rates: Sequence[float], shares: Sequence[float] | None) -> float:

@@ -10,17 +10,6 @@ from frogzmq.core.plan.model import (
 )
 
 ALIGN = 64  # Spans start at multiples of this size, which aligns them to every dtype and to cache lines.
-# The target number of turns per owner (see `split_spans`), provided that each turn reaches the minimum size.
-TARGET_TURNS = 24
-MIN_TURNS = 8
-"""The minimum number of turns on links of any speed, provided that each turn covers `SHORT_TURN_BYTES`.
-
-The results of one turn are sent while the sources of the next arrive, so k turns take about 1 + 1/k times the
-lower bound.
-"""
-SHORT_TURN_BYTES = 128 << 10
-LONG_TURN_BYTES = 256 << 10
-"""More than `TARGET_TURNS` are used to keep turns near this size, because links idle in the last turn."""
 
 
 def append_spans(spans: list[Span], start: int, stop: int, owner: int, max_span_bytes: int) -> None:
@@ -41,8 +30,8 @@ def split_spans(
     An owner's *deficit* is the number of bytes by which it is behind its share. In each turn, an owner gets
     its deficit if that is large enough for a span, and in the last turn it gets whatever remains (deficit
     round robin; Shreedhar & Varghese, 1995). There are at least enough turns for the largest share to fit
-    into one full-size chunk per turn. More turns are used if the average turn still covers `turn_bytes`, or
-    to reach `MIN_TURNS`.
+    into one full-size chunk per turn. More are used if that brings an owner's average turn closer to
+    `turn_bytes`.
 
     Shares do not have to sum to 1. An owner with a share of 0 gets nothing, unless all shares are 0, in which
     case they are treated as equal. The result always has at least one span, which may be empty.
@@ -55,9 +44,7 @@ def split_spans(
     if len(weighted) == 1:
         num_turns = 1  # A single owner does not take turns.
     elif turn_bytes is not None:
-        max_turns = max(TARGET_TURNS, nbytes // (LONG_TURN_BYTES * len(weighted)))
-        min_turns = min(MIN_TURNS, nbytes // (SHORT_TURN_BYTES * len(weighted)))
-        num_turns = max(num_turns, min_turns, min(max_turns, nbytes // (turn_bytes * len(weighted))))
+        num_turns = max(num_turns, round(nbytes / (turn_bytes * len(weighted))))
     min_span_bytes = nbytes / (2 * num_turns * len(weighted))
     spans: list[Span] = []
     assigned = [0] * len(weighted)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.core.plan import make_hosts, make_plan
-from frogzmq.core.plan.build import LARGE_TENSOR_CHUNKS, TWO_HOST_LARGE_TENSOR_CHUNKS
+from frogzmq.core.plan.build import LARGE_TENSOR_CHUNKS
 from frogzmq.core.plan.ring import ring_chunk_nbytes, ring_ranges
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
@@ -45,7 +45,6 @@ def plans(draw):
 @given(plans())
 def test_every_element_is_reduced_in_ring_order(case) -> None:
     plan, itemsize, world_size = case
-    large_chunks = TWO_HOST_LARGE_TENSOR_CHUNKS if len(plan.hosts) == 2 else LARGE_TENSOR_CHUNKS
     descriptor = plan.descriptor
     blocks = [n * itemsize for n in descriptor.splits] or [descriptor.nbytes]
     # Compute the order in which the ring reduces the ranks, separately for each element's offset.
@@ -62,7 +61,7 @@ def test_every_element_is_reduced_in_ring_order(case) -> None:
         sources = plan.sources(piece)
         span = plan.spans[sources[0][1]]
         assert span.start % itemsize == span.stop % itemsize == 0
-        assert span.stop - span.start <= (1024 if descriptor.nbytes >= large_chunks * 512 else 512)
+        assert span.stop - span.start <= (2048 if descriptor.nbytes >= LARGE_TENSOR_CHUNKS * 512 else 512)
         for offset in range(span.start, span.stop, itemsize):
             assert [plan.parts[part].ranks[0] for part, _ in sources] == expected[offset]
             assert offset not in seen

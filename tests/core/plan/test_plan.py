@@ -12,7 +12,7 @@ from support.plans import itemsize, plans
 
 from frogzmq.core.plan import Machine, make_hosts, make_plan
 from frogzmq.core.plan.build import resolve_mode
-from frogzmq.core.plan.spans import ALIGN, TARGET_TURNS, split_spans
+from frogzmq.core.plan.spans import ALIGN, split_spans
 from frogzmq.errors import Mismatch
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
@@ -182,10 +182,10 @@ def test_split_spans_respects_the_shares_and_the_chunk_size(nbytes, shares, chun
     assert spans[-1].stop == nbytes
 
 
-@given(st.integers(1, 1 << 28), st.lists(st.floats(0.01, 100), min_size=2, max_size=8))
+@given(st.integers(1, 1 << 26), st.lists(st.floats(0.01, 100), min_size=2, max_size=8))
 def test_owners_take_turns_along_a_tensor(nbytes, shares):
     spans = split_spans(nbytes, range(len(shares)), shares, 256 << 10, 64 << 10)
-    turns = min(TARGET_TURNS, nbytes // ((64 << 10) * len(shares)))
+    turns = nbytes // ((64 << 10) * len(shares))
     turn_bytes = nbytes / max(turns, 1)  # The bytes in which every owner has one turn.
     for owner, weight in enumerate(shares):
         fraction = weight / sum(shares)
@@ -193,7 +193,7 @@ def test_owners_take_turns_along_a_tensor(nbytes, shares):
         # An owner with a very small share skips turns until it has accumulated enough for a span.
         gap = max(b - a for a, b in pairwise(stops))
         assert gap <= turn_bytes * (2 + 1 / (2 * fraction * len(shares))) + (len(shares) + 1) * ALIGN
-    bound = 2 * max(nbytes / (256 << 10) * max(shares) / sum(shares), TARGET_TURNS) * len(shares)
+    bound = 2 * max(nbytes / (256 << 10) * max(shares) / sum(shares), turns + 1) * len(shares)
     assert len(spans) <= 2 * bound + len(shares)
 
 
@@ -201,12 +201,6 @@ def test_chunks_have_full_size_unless_short_turns_are_needed():
     assert [span.stop - span.start for span in split_spans(4 << 20, [0, 1], [1, 1], 1 << 20)] == [1 << 20] * 4
     assert [span.stop - span.start for span in split_spans(3 << 20, [7], [1], 1 << 20, 1)] == [1 << 20] * 3
     assert len(split_spans(4 << 20, [0, 1], [1, 1], 1 << 20, 1 << 18)) == 16
-
-
-def test_owners_take_up_to_eight_turns_even_on_very_fast_links():
-    for nbytes, turns in [(8 << 20, 8), (64 << 20, 8), (2 << 20, 4), (256 << 10, 1)]:
-        spans = split_spans(nbytes, range(4), [1] * 4, 4 << 20, 1 << 30)
-        assert [span.owner for span in spans] == [0, 1, 2, 3] * turns
 
 
 def test_empty_tensor_has_one_empty_span():

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import min_turn_bytes, owner_shares, rooted_shares
-from frogzmq.core.plan.shares import MIN_TURN_BYTES, TOTAL_SHARES, UNKNOWN_RATE_TURN_BYTES
+from frogzmq.core.plan import owner_shares, rooted_shares
+from frogzmq.core.plan.shares import TOTAL_SHARES
 
 
 def all_reduce_time(rates: list[float], shares: list[float]) -> float:
@@ -75,12 +75,3 @@ def test_shares_of_rooted_collectives_are_proportional_to_the_rates():
     assert rooted_shares([10.0, 10.0, 10.0]) is None
     # An unknown rate counts as the fastest one.
     assert rooted_shares([10.0, 30.0, 0.0, 24.0]) == [435, 1309, 1307, 1045]
-
-
-def test_minimum_turn_takes_ten_milliseconds_on_the_slowest_link():
-    assert min_turn_bytes([0.0, 0.0]) is None
-    assert min_turn_bytes([960e6, 0.0]) is None  # A second job on a LAN gets the same chunks as the first.
-    assert min_turn_bytes([960e6, 80e6]) == 100_000
-    assert min_turn_bytes([0.0, 0.0, 0.0]) == UNKNOWN_RATE_TURN_BYTES
-    assert min_turn_bytes([0.0, 800e6, 1e9]) == 1_000_000
-    assert min_turn_bytes([10e6, 1e9, 0.0]) == MIN_TURN_BYTES

@@ -7,6 +7,7 @@ import math
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.sites import guess
 from workbench.simulator.test_cluster import all_reduce_of, expected_result, random_inputs
 
 from frogzmq.core.collectives.group import Group
@@ -68,6 +69,39 @@ def test_table_with_a_small_gain_is_not_proposed() -> None:
     measure_uplinks(cluster, {"A": 100e6, "B": 97e6, "C": 103e6})
     cluster.world.advance(5.0)
     assert [version for version, _, _ in tables(cluster)] == [0, 0, 0]
+
+
+def chunk_counts(cluster: Cluster) -> set[int]:
+    """Return the numbers of chunks into which the machines would cut the next all-reduce of 4 MB."""
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1_000_000,))
+    return {len(group(cluster, name).plans.local_plan(100, descriptor).plan.spans) for name in cluster.peers}
+
+
+@pytest.mark.parametrize(
+    ("sites", "measured_by", "chunks"),
+    [
+        ("aaaa", None, 4),
+        ("abcd", None, 36),
+        ("aaaa", ["A", "B", "C"], 36),
+        ("ab", None, 4),
+        ("abc", None, 30),
+    ],
+)
+def test_first_plan_has_large_chunks_if_all_agree_that_they_share_a_lan(sites, measured_by, chunks) -> None:
+    cluster = Cluster([1] * len(sites))
+    guess(cluster, sites, measured_by)
+    cluster.join()
+    assert chunk_counts(cluster) == {chunks}
+
+
+def test_chunks_shrink_on_a_congested_lan_and_grow_again_afterward() -> None:
+    cluster = Cluster([1] * 4)
+    guess(cluster, "aaaa")
+    cluster.join()
+    for rate, chunks in [(math.inf, 4), (50e6, 24), (math.inf, 4)]:
+        measure_uplinks(cluster, dict.fromkeys(cluster.peers, rate))
+        cluster.world.advance(5.0)
+        assert chunk_counts(cluster) == {chunks}
 
 
 def test_unmeasured_links_are_not_assumed_to_be_fast() -> None:

@@ -140,13 +140,10 @@ def test_machines_take_turns_as_the_gateway_of_a_fast_uplink():
 
 @pytest.mark.parametrize(("sites", "nbytes"), [("aaaa", SIZE), ("abcd", SIZE), ("aabb", 64 << 10)])
 def test_plan_stays_flat_where_sites_save_nothing(sites, nbytes):
-    unmeasured = make_sites(sites)
-    unmeasured.join()
-    first, second = (
-        cluster.peers["B"].core.groups[cluster.gid].plans.local_plan(1, call(nbytes=nbytes)).plan
-        for cluster in (joined(sites), unmeasured)
+    cluster = joined(sites)
+    assert (
+        not cluster.peers["B"].core.groups[cluster.gid].plans.local_plan(1, call(nbytes=nbytes)).plan.routes
     )
-    assert first == second
 
 
 # -------------------------------------------------------------------------------------------- order
@@ -297,7 +294,7 @@ def test_results_have_the_bits_of_the_flat_plan_with_many_seeds(cell):
 @pytest.mark.parametrize("cell", cells("half", "quarter", "complex"), ids=cell_id)
 def test_prefix_of_a_narrow_dtype_is_not_rounded(cell, monkeypatch):
     """A site sends a prefix of float8 only if it has more than four parts. The span has several blocks."""
-    monkeypatch.setattr("frogzmq.core.plan.routes.MIN_SPAN_BYTES", SIZE)
+    monkeypatch.setattr("frogzmq.core.plan.chunk_size.MIN_CHUNK_BYTES", SIZE)
     dtype, reduce = cell
     placement = [0] * 5 + [1] * 5 + [2] * 5 + [3] * 5
     cluster = make_sites("abcc", placement=placement, order=Order.RANK)
