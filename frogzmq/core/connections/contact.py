@@ -93,7 +93,7 @@ class BandwidthEstimate:
         """Add a measurement.
 
         Args:
-            rate: Bits per second, or infinity if the link was never the bottleneck.
+            rate: Bits per second, or infinity if the link is not the bottleneck, which replaces all samples.
             now: The current time.
             saturated: Data was queued the whole time, so no other link was the bottleneck. A much lower rate
                 then means that the bandwidth has dropped.
@@ -101,6 +101,8 @@ class BandwidthEstimate:
         """
         if rate == math.inf:
             self._has_spare_capacity = True
+            self._samples.clear()
+            self._highest = 0.0
             return
         if paced:
             if not self._samples:

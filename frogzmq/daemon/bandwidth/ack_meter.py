@@ -263,6 +263,7 @@ class AckMeter(Meter):
         current.end = now
         current.scheduled = previously_scheduled & self._scheduled
         current.acked_bytes += self._unmarked_bytes
+        self._update_acked_bytes(now - self.sampled_at)
         for host, path in self._paths.items():
             path.used_at = now if host in active else path.used_at
             if len(path.rtts) >= NUM_RECENT_RTTS and now - path.used_at < RECENT_RECEIVER_S:
@@ -271,9 +272,8 @@ class AckMeter(Meter):
                     len(path.rtts) == NUM_SUSTAINED_RTTS
                     and min(path.rtts) - self.rtt_s[host] >= SATURATED_DELAY_S
                 ):
-                    self._queued_at[host] = now
+                    self._record_queueing(host, now, now - self.sampled_at)
         self.queue_delay_s = {host: delay_s for host, delay_s in current.delays.items() if host in active}
-        self._update_acked_bytes(now - self.sampled_at)
         self.sampled_at = now
         self._intervals.append(_Interval(now))
         # A chunk's transit begins when the mark before it is acknowledged.

@@ -9,14 +9,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from frogzmq.core.connections.contact import AMPLE_BPS
+from frogzmq.daemon.bandwidth.measurement import SLOW_LINK_BPS
 from frogzmq.daemon.bandwidth.meter import LAN_RTT_S
 from frogzmq.types import DTYPES
 from frogzmq.wire.floats import WIDTHS, compress_floats
 from frogzmq.wire.frames import ChunkHeader, dtype_hash
 
 CPU_S_PER_BYTE = 1e-9  # typical cost of compressing one outgoing byte and decompressing one incoming byte
-# Below this rate, that is under 5% of a core, so chunks are compressed even if the CPU is busy.
-SLOW_LINK_BPS = 400e6
 MAX_LINK_BPS = 3e9  # On a faster link, compressing a chunk takes longer than sending the bytes that it saves.
 # On a fast link, compression stops if less than this remains idle. Even a job that is limited by its CPUs has
 # some idle time, because the machines wait for each other.

@@ -21,6 +21,9 @@ INITIAL_SAMPLES = 15
 BULK_BYTES = 1 << 16
 MIN_PROGRESS_BYTES = 1 << 12  # A lower threshold, which chunks reach even on a very slow uplink.
 SATURATED_DELAY_S = 0.025  # queueing delay at which the uplink counts as saturated
+# Below this rate, CURVE and compression need little of a core, so they are used even if the CPU is busy.
+SLOW_LINK_BPS = 400e6
+STALE_SAMPLES = 15  # A LAN has spare capacity once this many samples in a row have not filled it.
 
 
 class Sample(NamedTuple):
@@ -52,11 +55,14 @@ class RateEstimator:
         self._backlog_streak = 0  # consecutive samples with a backlog
         # Samples taken before the first result, and how many of them found the uplink to be the bottleneck.
         self._num_samples = self._num_bottleneck_samples = 0
+        self._unused_samples = 0  # consecutive samples of LAN traffic that no measurement has used
 
-    def add(self, sample: Sample) -> float | None:
+    def add(self, sample: Sample, *, is_lan: bool = False) -> float | None:
         """Add a sample. If it completes a measurement, return the rate in bits per second, otherwise None.
 
-        Returns infinity at most once, if no rate could be measured because the bottleneck is elsewhere.
+        Returns infinity if no rate could be measured because the bottleneck is elsewhere. That happens at
+        most once, except for traffic on a LAN. A LAN is rarely full, so a rate that was measured during
+        congestion would otherwise never be replaced.
         """
         elapsed_s = sample.elapsed_s
         is_bottleneck = sample.is_bottleneck
@@ -74,7 +80,8 @@ class RateEstimator:
         # Without a backlog, the limit was another machine's link or the supply of data to send.
         self._backlog_streak = self._backlog_streak + 1 if is_bottleneck else 0
         if not is_bottleneck or (self._backlog_streak <= WARMUP_SAMPLES and not sample.is_queued):
-            return None
+            return self._expire() if informative and is_lan else None
+        self._unused_samples = 0
         acked_bytes = sum(sample.acked_bytes.values())
         if self._is_outage(acked_bytes - sample.acked_without_backlog, elapsed_s):
             self.discard()
@@ -96,8 +103,16 @@ class RateEstimator:
         self._min_delay_s = math.inf
         return rate
 
+    def _expire(self) -> float | None:
+        self._unused_samples += 1
+        if self._unused_samples < STALE_SAMPLES:
+            return None
+        self._unused_samples = 0
+        self.discard()
+        return math.inf
+
     def discard(self) -> None:
-        """Abandon the measurement in progress, because of an outage."""
+        """Abandon the measurement in progress, because of an outage or because it is stale."""
         self._backlog_streak = 0
         self._window_bytes = 0
         self._window_elapsed_s = 0.0

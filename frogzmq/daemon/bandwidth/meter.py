@@ -21,6 +21,7 @@ from frogzmq.daemon.bandwidth.measurement import (
     BULK_BYTES,
     MIN_PROGRESS_BYTES,
     SATURATED_DELAY_S,
+    SLOW_LINK_BPS,
     RateEstimator,
     Sample,
 )
@@ -31,12 +32,16 @@ from frogzmq.platform.tcp import TcpInfo, connections, set_congestion_control, t
 # because that option can be set through ZeroMQ and read back from the descriptor. Tags start at this value.
 FIRST_TAG = 10_000
 SAMPLE_INTERVAL_S = 0.1  # long compared with a LAN's RTT and with a single burst
+# On a LAN, many connections lengthen the interval, so that reading them takes a bounded share of a core.
+LAN_INTERVAL_PER_CONNECTION_S = 0.004
+MAX_SAMPLE_INTERVAL_S = 0.3
 CONNECTION_LIST_TTL_S = 1.0  # how long the cached list of connections is used
 MIN_BUSY_FRACTION = 0.8  # fraction of a sample during which a connection must have had data in flight
 # The uplink is the bottleneck only if every machine that received chunks within this time has a backlog.
 RECENT_RECEIVER_S = 3.0
 # A low-latency machine without queueing for this long is on the LAN, not behind the uplink.
-LAN_DETECTION_S = 10.0
+LAN_DETECTION_S = 3.0
+SUSTAINED_SAMPLES = 10  # It leaves the LAN only after this many consecutive samples with queueing.
 # A path is lossy if at least this fraction of its packets was retransmitted, once it has sent enough packets.
 LOSSY_FRACTION = 0.002
 MIN_PACKETS_FOR_LOSS = 300
@@ -122,7 +127,17 @@ class Meter(ABC):
         delays = {
             host: delay_s for host, delay_s in sample.queue_delay_s.items() if host not in self.site_hosts
         }
-        return self._estimator.add(sample._replace(acked_bytes=acked_bytes, queue_delay_s=delays))
+        sample = sample._replace(acked_bytes=acked_bytes, queue_delay_s=delays)
+        return self._estimator.add(sample, is_lan=self._is_lan_traffic(acked_bytes))
+
+    def _is_lan_traffic(self, acked_bytes: dict[str, int]) -> bool:
+        receivers = [host for host, nbytes in acked_bytes.items() if nbytes >= BULK_BYTES]
+        return bool(receivers) and all(map(self.bypasses_uplink, receivers))
+
+    def _record_queueing(self, machine: str, now: float, elapsed_s: float) -> None:
+        """Note a long queue on the path to ``machine``, unless the link is too fast to need pacing."""
+        if 8 * sum(self.acked_bytes.values()) < SLOW_LINK_BPS * elapsed_s:
+            self._queued_at[machine] = now
 
     def bypasses_uplink(self, machine: str) -> bool:
         """Return whether ``machine`` is on the LAN, so that traffic to it does not use the uplink."""
@@ -166,6 +181,7 @@ class UplinkMeter(Meter):
         # Machines whose queueing delay indicates saturation. Empty unless that is true of every machine that
         # recently received chunks.
         self._queued = set[str]()
+        self._queued_samples: dict[str, int] = {}  # consecutive samples with such a delay, by machine
         self._backlogged = set[str]()
         self._infos: dict[Connection, TcpInfo] = {}
         self._connections: list[Connection] = []
@@ -197,7 +213,8 @@ class UplinkMeter(Meter):
         self.sampled_at = now
         previously_backlogged, self._backlogged = self._backlogged, self.backlogged_hosts()
         backlogged = previously_backlogged & self._backlogged
-        self.deadline = now + SAMPLE_INTERVAL_S if self._backlogged else math.inf
+        next_sample_at = now + self._interval_s()
+        self.deadline = next_sample_at if self._backlogged else math.inf
         self.acked_bytes = {}
         self.queue_delay_s = {}
         self.busy_s = {}
@@ -224,7 +241,7 @@ class UplinkMeter(Meter):
             if max(_outstanding_bytes(old), _outstanding_bytes(new)) >= BULK_BYTES:
                 self.busy_s[machine] = max(busy_us / 1e6, self.busy_s.get(machine, 0.0))
             if busy_us > 0:
-                self.deadline = now + SAMPLE_INTERVAL_S
+                self.deadline = next_sample_at
             if busy_us >= MIN_BUSY_FRACTION * elapsed_s * 1e6 and old.unsent_bytes and new.unsent_bytes:
                 backlogged.add(machine)
         self.total_acked_bytes |= {
@@ -240,9 +257,18 @@ class UplinkMeter(Meter):
         recent -= self.site_hosts
         queued -= self.site_hosts
         backlogged -= self.site_hosts
-        self._queued_at |= dict.fromkeys(queued, now)
+        self._queued_samples = {machine: self._queued_samples.get(machine, 0) + 1 for machine in queued}
+        for machine, samples in self._queued_samples.items():
+            if samples >= SUSTAINED_SAMPLES or not self.bypasses_uplink(machine):
+                self._record_queueing(machine, now, elapsed_s)
         previously_queued, self._queued = self._queued, queued if recent <= queued else set()
         return (bool(backlogged) and recent <= backlogged) or bool(previously_queued and self._queued)
+
+    def _interval_s(self) -> float:
+        if not self._is_lan_traffic(self.acked_bytes):
+            return SAMPLE_INTERVAL_S
+        interval_s = LAN_INTERVAL_PER_CONNECTION_S * len(self._connections)
+        return min(max(interval_s, SAMPLE_INTERVAL_S), MAX_SAMPLE_INTERVAL_S)
 
     def _bypassing(self, delays: dict[str, float]) -> list[str]:
         """Return the machines whose data arrived without delay while data for another machine was queued.

@@ -7,6 +7,7 @@ import socket
 
 import pytest
 
+from frogzmq.core.connections.contact import AMPLE_BPS, BandwidthEstimate
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.platform.tcp import TcpInfo
 
@@ -118,3 +119,82 @@ def test_busy_time_counts_only_connections_with_a_backlog() -> None:
     meter.start_sampling(0.0)
     meter.sample(0.1)
     assert meter.busy_s == {"lan": pytest.approx(0.05)}
+
+
+class Lan:
+    """A meter of ``machines`` nearby machines in virtual time, and the estimate that its results yield."""
+
+    def __init__(self, machines=1, rtt_s=0.0003):
+        self.meter = UplinkMeter()
+        self.estimate = BandwidthEstimate()
+        self.now = 0.0
+        self._info = TcpInfo()
+        self.meter.rtt_s = {f"near{index}": rtt_s for index in range(machines)}
+        self.meter._connections = [(fd, (host,)) for fd, host in enumerate(self.meter.rtt_s)]
+        self.meter._read_all = lambda now: dict.fromkeys(self.meter._connections, self._info)
+        self.meter.start_sampling(0.0)
+
+    @property
+    def is_paced(self):
+        return not self.meter.bypasses_uplink("near0")
+
+    def send(self, seconds, rate_bps, *, queue_s=None):
+        """Send at this rate. The link is full if it has a queue, and otherwise idle for half of the time."""
+        end = self.now + seconds
+        while self.now < end - 1e-6:
+            elapsed_s = self.meter.deadline - self.now
+            self.now += elapsed_s
+            self._info = TcpInfo(
+                acked_bytes=self._info.acked_bytes + int(rate_bps / 8 * elapsed_s),
+                busy_us=self._info.busy_us + int(elapsed_s * (1e6 if queue_s else 5e5)),
+                unsent_bytes=1 << 20 if queue_s else 0,
+                rtt_us=int((self.meter.rtt_s["near0"] + (queue_s or 0)) * 1e6),
+            )
+            if (rate := self.meter.sample(self.now)) is not None:
+                self.estimate.sample(rate, self.now, saturated=self.meter.saturated)
+
+
+def test_brief_congestion_does_not_move_chunks_off_the_aes_port():
+    lan = Lan()
+    for _ in range(5):
+        lan.send(2, 500e6)
+        lan.send(0.5, 50e6, queue_s=0.1)
+        assert not lan.is_paced
+
+
+@pytest.mark.parametrize("congested_s", [0.8, 30])
+def test_lan_recovers_from_congestion_although_it_is_never_full_again(congested_s):
+    lan = Lan()
+    lan.send(5, 500e6)
+    lan.send(congested_s, 50e6, queue_s=0.1)
+    lan.send(0.5, 50e6)
+    lan.send(congested_s, 50e6, queue_s=0.1)
+    assert lan.estimate.rate == pytest.approx(50e6, rel=0.01)
+    assert lan.is_paced == (congested_s > 1)
+    lan.send(5, 500e6)
+    assert not lan.is_paced
+    assert lan.estimate.rate == AMPLE_BPS
+
+
+def test_fast_lan_with_deep_buffers_is_measured_but_not_paced():
+    lan = Lan()
+    lan.send(30, 940e6, queue_s=0.1)
+    assert not lan.is_paced
+    assert lan.estimate.rate == pytest.approx(940e6, rel=0.01)
+
+
+def test_uplink_to_a_distant_machine_keeps_its_rate_while_it_is_not_full():
+    lan = Lan(rtt_s=0.03)
+    lan.send(5, 50e6, queue_s=0.1)
+    lan.send(30, 20e6)
+    assert lan.estimate.rate == pytest.approx(50e6, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("connections", "rtt_s", "interval_s"),
+    [(25, 0.0003, 0.1), (50, 0.0003, 0.2), (500, 0.0003, 0.3), (500, 0.03, 0.1)],
+)
+def test_many_connections_are_sampled_less_often_unless_they_need_pacing(connections, rtt_s, interval_s):
+    lan = Lan(connections, rtt_s)
+    lan.send(1, 20e6)
+    assert lan.meter.deadline - lan.now == pytest.approx(interval_s)
