@@ -79,7 +79,7 @@ def connections() -> Iterator[Connection]:
     return _implementation.connections()
 
 
-def traffic(sock: socket.socket) -> tuple[int, int] | None:
+def traffic(sock: socket.SocketType) -> tuple[int, int] | None:
     """Return the bytes that a connection has sent and received, including headers, or None if unknown."""
     return _implementation.traffic(sock)
 
@@ -95,7 +95,7 @@ def limit_mss(size: int, ports: set[int]) -> bool:
     return _implementation.limit_mss(size, ports)
 
 
-def mss_of(sock: socket.socket) -> int:
+def mss_of(sock: socket.SocketType) -> int:
     """Return the MSS of an established connection. Raises ``OSError`` if it is unknown."""
     return _implementation.mss_of(sock)
 
@@ -105,7 +105,7 @@ def set_tag(fd: int, tag: int) -> None:
     _implementation.set_tag(fd, tag)
 
 
-def tag_of(sock: socket.socket) -> int:
+def tag_of(sock: socket.SocketType) -> int:
     """Return a connection's tag or its ordinary keepalive time in seconds, or 0 if it is closed."""
     return _implementation.tag_of(sock)
 

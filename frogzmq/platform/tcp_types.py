@@ -35,7 +35,7 @@ class Connection(NamedTuple):
     may close it at any moment, so every call on it can raise ``OSError``.
     """
 
-    sock: socket.socket
+    sock: socket.SocketType
     address: tuple[Any, ...]  # the remote socket address
     is_remote: bool  # whether the other end is on another machine
 

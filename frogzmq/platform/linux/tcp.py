@@ -12,6 +12,7 @@ from frogzmq.platform.tcp_types import Connection, TcpInfo, normalize_address
 
 HAS_STATISTICS = True
 HEADER_BYTES = 52  # per packet: the IPv4 header plus the TCP header with timestamps
+_INTERNET_FAMILIES = (socket.AF_INET, socket.AF_INET6)
 _INFO = struct.Struct("=2xB13xI4xII24xI8xI8xI16xIQ8xQ16xII4xI8xQQ")
 _COUNTS = struct.Struct("=120xQQII")  # bytes acked, bytes received, packets out, packets in
 
@@ -32,7 +33,7 @@ def tcp_info(fd: int) -> TcpInfo | None:
     return TcpInfo._make(_INFO.unpack(info)) if len(info) == _INFO.size else None
 
 
-def traffic(sock: socket.socket) -> tuple[int, int] | None:
+def traffic(sock: socket.SocketType) -> tuple[int, int] | None:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTS.size)
         acked, received, packets_out, packets_in = _COUNTS.unpack(info)
@@ -52,7 +53,7 @@ def borrow_socket(fd: int) -> Iterator[socket.socket]:
         sock.detach()
 
 
-def tcp_sockets() -> Iterator[socket.socket]:
+def tcp_sockets() -> Iterator[socket.SocketType]:
     """Iterate over this process's TCP sockets. Each is borrowed, as described for ``Connection``."""
     try:
         entries = os.listdir("/proc/self/fd")
@@ -60,11 +61,11 @@ def tcp_sockets() -> Iterator[socket.socket]:
         return
     for entry in entries:
         try:
-            sock = socket.socket(fileno=int(entry))
+            sock = socket.SocketType(fileno=int(entry))  # faster than its subclass, as in ``tcp_info``
         except OSError:  # not a socket, or closed since it was listed
             continue
         try:
-            if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
+            if sock.family in _INTERNET_FAMILIES and sock.type == socket.SOCK_STREAM:
                 yield sock
         finally:
             sock.detach()
@@ -96,7 +97,7 @@ def set_tag(fd: int, tag: int) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, tag)
 
 
-def tag_of(sock: socket.socket) -> int:
+def tag_of(sock: socket.SocketType) -> int:
     try:
         return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
     except OSError:
@@ -108,7 +109,7 @@ def set_congestion_control(fd: int, algorithm: bytes) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, algorithm)
 
 
-def mss_of(sock: socket.socket) -> int:
+def mss_of(sock: socket.SocketType) -> int:
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
 
 

@@ -31,7 +31,7 @@ def tcp_info(fd: int) -> TcpInfo | None:
     return None
 
 
-def traffic(sock: socket.socket) -> tuple[int, int] | None:
+def traffic(sock: socket.SocketType) -> tuple[int, int] | None:
     return None
 
 
@@ -47,7 +47,7 @@ def set_tag(fd: int, tag: int) -> None:
     pass
 
 
-def tag_of(sock: socket.socket) -> int:
+def tag_of(sock: socket.SocketType) -> int:
     return 0
 
 
@@ -55,7 +55,7 @@ def set_congestion_control(fd: int, algorithm: bytes) -> None:
     pass
 
 
-def mss_of(sock: socket.socket) -> int:
+def mss_of(sock: socket.SocketType) -> int:
     raise OSError(errno.ENOPROTOOPT, "This system does not report the segment size of TCP connections.")
 
 
