@@ -52,7 +52,7 @@ A window is `CoreSettings.window` operations. The watermark is defined in `Group
 """
 MAX_OPEN_WINDOWS = 2
 """If more windows of operations than this are open, ranks that only contribute are held back."""
-EAGER_DONE_BYTES = 1 << 20
+EAGER_DONE_BYTES = 8 << 20
 """Completion is reported immediately for results of at least this size, so that memory is freed early."""
 DONE_DELAY_S = 0.02
 """Completion of smaller operations is piggybacked on the next chunk, or sent separately after this delay."""
