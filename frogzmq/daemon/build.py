@@ -130,8 +130,6 @@ class Peer:
             self._build_guests(ephemeral),
             self._build_store(StoreSettings.of(state_dir, config)),
         ]
-        if transport.aes_port.port:
-            tasks.append(transport.aes_port)
         if config.discover and config.encryption != "off":
             lan = LanDiscovery(hosts, addresses, workers)
             self._cleanups.append(lan.close)

@@ -24,7 +24,7 @@ from frogzmq.types import DTYPES, Digest, GroupId, Role
 from frogzmq.wire import limits
 from frogzmq.wire.blocks import SPARSE_WIDTH, SparseChunk, decode_sparse
 from frogzmq.wire.floats import decompress_floats
-from frogzmq.wire.limits import HEAD_BYTES, MESSAGE_NUMBER
+from frogzmq.wire.limits import MESSAGE_NUMBER
 from frogzmq.wire.messages import (  # noqa: F401  importing a module adds its messages to CONTROL
     PROTOCOL,
     calls,
@@ -283,62 +283,31 @@ def decode_tag_and_dtype(raw: bytes) -> tuple[int, str]:
 
 
 # ------------------------------------------------- chunks sent to the bulk port
-# The *bulk port* is a peer's second port, on which large chunks bypass CurveZMQ's slow encryption. For each
-# such chunk, the sender also sends an *announcement* over the main connection, which authenticates the chunk.
-ANNOUNCE_KIND = 34
-ANNOUNCE_ENCRYPTED_KIND = 35
-NAME_BYTES = 16
+KEY_ID_BYTES = 8
 KEY_BYTES = 32
 
 
-class ChunkAnnouncement(NamedTuple):
-    """A decoded announcement of a chunk that arrives on the bulk port."""
-
-    name: bytes  #: Frame 1 as it appears on the bulk port. It is used to find the announced payload.
-    head: bytes  #: The chunk's header.
-    key: bytes = b""  #: Key that decrypts the payload; empty if the payload is plaintext.
-
-
-def announce(head: bytes) -> bytes:
-    """Announce a chunk that is sent to the receiver's ``bulk_port`` in plaintext.
-
-    The announcement is one frame on the encrypted connection: the chunk's frame 1, with its kind replaced by
-    the announcement's kind. The bulk port accepts only chunks. The receiver uses a chunk only if its frame 1
-    matches an announcement byte for byte. The chunk and its announcement may arrive in either order.
+class SealedHeader(NamedTuple):
+    """Frame 1 of a chunk on the receiver's ``bulk_port``, which bypasses CurveZMQ's slow encryption.
 
     The bulk port is a PULL socket with ZeroMQ's PLAIN mechanism (RFC 24), which does not encrypt. The user
     name is the ID of the peer that the sender expects to reach, and the password is ``-``.
+
+    The fields below are followed by the chunk's usual frame 1 and a random key of 32 bytes. Those two are
+    encrypted together with AES-256-GCM (NIST SP 800-38D), using the *link key* from the receiver's
+    ``Welcome``. The nonce is ``number``, as 12 bytes in little-endian order.
+
+    Frame 2 holds the payload, encrypted with the chunk's key and a nonce of twelve zero bytes. Each
+    ciphertext ends with its 16-byte tag, and has no associated data. Without that key, frame 2 is plaintext.
     """
-    return head[:3] + bytes((ANNOUNCE_KIND,)) + head[4:]
+
+    key_id: bytes  #: The first 8 bytes of ``Welcome.link_key``.
+    number: int  #: Increases with each chunk that the sender's process sends. It is accepted only once.
 
 
-def announce_encrypted(name: bytes, key: bytes, head: bytes) -> bytes:
-    """Announce a chunk that is sent to the receiver's ``bulk_port`` encrypted, and deliver its key.
-
-    The announcement is one frame on the encrypted connection: the prefix with this kind, ``name`` (16 bytes),
-    ``key`` (32 bytes), and the rest of the chunk's frame 1. Both ``name`` and ``key`` are random and used
-    only once.
-
-    The message on the bulk port has ``name`` in frame 1. Frame 2 holds the payload encrypted with AES-256-GCM
-    (NIST SP 800-38D), followed by the 16-byte tag. The cipher uses ``key``, a nonce of twelve zero bytes, and
-    the chunk's frame 1 as associated data.
-    """
-    return head[:3] + bytes((ANNOUNCE_ENCRYPTED_KIND,)) + name + key + head[HEAD_BYTES:]
-
-
-def decode_announcement(frame: bytes) -> ChunkAnnouncement:
-    """Decode an announcement of either kind. Raises ``WireError`` if ``frame`` is not one."""
-    secret_bytes = NAME_BYTES + KEY_BYTES if frame[3:4] == bytes((ANNOUNCE_ENCRYPTED_KIND,)) else 0
-    if len(frame) != CHUNK_HEADER_BYTES + secret_bytes or not frame.startswith(MAGIC):
-        raise WireError(
-            f"The chunk announcement is invalid: it has {len(frame)} bytes; "
-            f"expected {CHUNK_HEADER_BYTES + secret_bytes}, starting with the frogzmq prefix."
-        )
-    if frame[2] != PROTOCOL:
-        raise VersionMismatch(PROTOCOL, frame[2])
-    body = frame[HEAD_BYTES:]
-    head = CHUNK_HEAD + body[secret_bytes:]
-    return ChunkAnnouncement(body[:NAME_BYTES] if secret_bytes else head, head, body[NAME_BYTES:secret_bytes])
+SEALED_LAYOUT: tuple[tuple[str, str], ...] = (("key_id", f"{KEY_ID_BYTES}s"), ("number", "Q"))
+"""Field names and ``struct`` codes of the start of frame 1."""
+SEALED_PREFIX = struct.Struct("<" + "".join(code for _, code in SEALED_LAYOUT))
 
 
 # ---------------------------------------------------------- relayed connections

@@ -144,6 +144,7 @@ def longest_message(cls: type[Control]) -> Control:
         "id": u32,
         "news": b"x" * limits.MACHINE_UPDATE_BYTES,
         "who": Identity(**identity),
+        "link_key": "f" * 80,
         "code": name,
         "text": text,
         "reason": text,

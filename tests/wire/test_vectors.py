@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from support.wire_samples import CHUNK, CONTROLS, LOCAL_MESSAGES, PAYLOAD, VECTORS, encode_datagrams, vectors
 
-from frogzmq.wire import frames, local, messages
-from frogzmq.wire.frames import (
-    ANNOUNCE_ENCRYPTED_KIND,
-    ANNOUNCE_KIND,
-    CHUNK_KIND,
-    RELAY_KIND,
-    ChunkAnnouncement,
-    announce,
-    announce_encrypted,
-    decode_announcement,
-)
+from frogzmq.daemon.transport.aes_chunks import AesChunk, Encryption, LinkKey
+from frogzmq.wire import frames, local
+from frogzmq.wire.frames import CHUNK_KIND, RELAY_KIND
 from frogzmq.wire.messages.base import Message
 
 HINT = "The wire format changed. If intended, increment PROTOCOL and run tools/generate/wirevectors.py."
@@ -46,16 +39,14 @@ def test_chunk_matches_its_vector() -> None:
     assert frames.decode([head, payload]) == frames.ChunkFrame(CHUNK, PAYLOAD)
 
 
-def test_chunk_announcement_format() -> None:
+def test_format_of_a_chunk_on_the_bulk_port() -> None:
     head = frames.encode_chunk(CHUNK)
-    assert announce(head) == b"FZ" + bytes((messages.PROTOCOL, 34)) + head[4:], HINT
-    assert decode_announcement(announce(head)) == ChunkAnnouncement(head, head)
-    name = bytes(range(16))
-    key = bytes(range(32))
-    assert (
-        announce_encrypted(name, key, head) == b"FZ" + bytes((messages.PROTOCOL, 35)) + name + key + head[4:]
-    ), HINT
-    assert decode_announcement(announce_encrypted(name, key, head)) == ChunkAnnouncement(name, head, key)
+    key_id, key = bytes(range(8)), bytes(range(32))
+    encrypted = Encryption().run(head, PAYLOAD)
+    assert AESGCM(encrypted.key).decrypt(bytes(12), encrypted.payload, None) == PAYLOAD, HINT
+    for chunk in (encrypted, AesChunk(head, PAYLOAD)):
+        sealed = AESGCM(key).encrypt(b"\2\1" + bytes(10), head + chunk.key, None)
+        assert LinkKey((key_id + key).hex()).seal(258, chunk) == key_id + b"\2\1" + bytes(6) + sealed, HINT
 
 
 @pytest.mark.parametrize("message", LOCAL_MESSAGES, ids=name_of)
@@ -68,11 +59,6 @@ def test_datagram_matches_its_vector(message: local.Datagram) -> None:
 
 
 def test_kind_numbers_are_unique() -> None:
-    peer = [cls.KIND for cls in frames.CONTROL] + [
-        CHUNK_KIND,
-        RELAY_KIND,
-        ANNOUNCE_KIND,
-        ANNOUNCE_ENCRYPTED_KIND,
-    ]
+    peer = [cls.KIND for cls in frames.CONTROL] + [CHUNK_KIND, RELAY_KIND]
     assert len(set(peer)) == len(peer)
     assert len(local.KINDS) == len(local.DATAGRAMS) == len(local.FROM_RANK) + len(local.FROM_PEER)

@@ -265,10 +265,8 @@ def peer_part() -> Iterator[str]:
     yield from section("Sparse chunk", blocks.SparseChunk)
     yield from section(f"{frames.RELAY_KIND} Relayed data", frames.RelayHeader)
     yield from struct_rows(list(frames.RELAY_LAYOUT), frames.RelayHeader.__name__)
-    yield from section(f"{frames.ANNOUNCE_KIND} Plaintext chunk announcement", frames.announce)
-    yield from section(
-        f"{frames.ANNOUNCE_ENCRYPTED_KIND} Encrypted chunk announcement", frames.announce_encrypted
-    )
+    yield from section("Chunk on the bulk port", frames.SealedHeader)
+    yield from struct_rows(list(frames.SEALED_LAYOUT), frames.SealedHeader.__name__)
     shared_objects = (
         Identity,
         Member,

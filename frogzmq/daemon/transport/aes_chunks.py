@@ -7,13 +7,18 @@ cryptography releases the GIL from version 50 on. With older ones, only one thre
 from __future__ import annotations
 
 import secrets
-from typing import Any, NamedTuple
+import threading
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from frogzmq.errors import WireError
-from frogzmq.wire import frames as codec
-from frogzmq.wire.frames import KEY_BYTES, NAME_BYTES
+from frogzmq.wire.frames import CHUNK_HEADER_BYTES, KEY_BYTES, KEY_ID_BYTES, SEALED_PREFIX
 
-NONCE = bytes(12)  # A constant nonce is safe because each key encrypts only one chunk.
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+NONCE_BYTES = 12
+NONCE = bytes(NONCE_BYTES)  # A constant nonce is safe because each chunk key encrypts only one payload.
 TAG_BYTES = 16  # size of the authentication tag that AES-GCM appends
 
 
@@ -21,49 +26,96 @@ class AesChunk(NamedTuple):
     """A chunk that is ready to be sent to an AES port."""
 
     head: bytes  # the encoded ``ChunkHeader``
-    name: bytes  # the first frame on the AES port
-    payload: Any  # the second frame
-    announcement: bytes  # It contains the key, so it must be sent on an encrypted connection.
+    payload: Any
+    key: bytes = b""  # It decrypts the payload, and is empty if that is plaintext.
+
+
+class LinkKey:
+    """The secret with which one process seals the headers of its chunks for one receiver.
+
+    ``text`` is its form in ``Welcome.link_key``.
+    """
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self.id = bytes.fromhex(text)[:KEY_ID_BYTES]
 
     @classmethod
-    def encrypted(cls, head: bytes, payload: Any) -> AesChunk:
-        """Encrypt a chunk with a new random key."""
-        name = secrets.token_bytes(NAME_BYTES)
-        key = secrets.token_bytes(KEY_BYTES)
-        return cls(head, name, encrypt_chunk(payload, key, head), codec.announce_encrypted(name, key, head))
+    def random(cls) -> LinkKey:
+        return cls(secrets.token_hex(KEY_ID_BYTES + KEY_BYTES))
 
-    @classmethod
-    def plaintext(cls, head: bytes, payload: Any) -> AesChunk:
-        return cls(head, head, payload, codec.announce(head))
+    @cached_property
+    def _cipher(self) -> AESGCM:
+        return _cipher(bytes.fromhex(self.text)[KEY_ID_BYTES:])
+
+    def seal(self, number: int, chunk: AesChunk) -> bytes:
+        """Return a chunk's first frame (see ``SealedHeader``). ``number`` must never be reused."""
+        sealed = self._cipher.encrypt(number.to_bytes(NONCE_BYTES, "little"), chunk.head + chunk.key, None)
+        return SEALED_PREFIX.pack(self.id, number) + sealed
+
+    def open(self, number: int, frame: bytes, payload: Any) -> AesChunk:
+        """Reverse ``seal``. Raises ``WireError`` if the frame was modified. The payload is not verified."""
+        from cryptography.exceptions import InvalidTag
+
+        try:
+            fields = self._cipher.decrypt(
+                number.to_bytes(NONCE_BYTES, "little"), frame[SEALED_PREFIX.size :], None
+            )
+        except InvalidTag:
+            raise WireError("The header of a chunk was modified in transit.") from None
+        if len(fields) - CHUNK_HEADER_BYTES not in (0, KEY_BYTES):
+            raise WireError(f"A sealed header of {len(fields)} bytes is invalid.")
+        return AesChunk(fields[:CHUNK_HEADER_BYTES], payload, fields[CHUNK_HEADER_BYTES:])
 
 
-def encrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
-    """Encrypt ``payload`` with ``key``, which must never be reused. ``head`` is the associated data."""
-    import numpy as np
+class Encryption:
+    """The encryption of one payload with a new key. It runs once, however many receivers need the result."""
+
+    def __init__(self) -> None:
+        self._key = secrets.token_bytes(KEY_BYTES)
+        self._lock = threading.Lock()
+        self._ciphertext: memoryview | None = None
+
+    def run(self, head: bytes, payload: Any) -> AesChunk:
+        with self._lock:
+            if self._ciphertext is None:
+                self._ciphertext = encrypt_chunk(payload, self._key)
+        return AesChunk(head, self._ciphertext, self._key)
+
+
+def _cipher(key: bytes) -> AESGCM:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+    return AESGCM(key)
+
+
+def encrypt_chunk(payload: Any, key: bytes) -> memoryview:
+    """Encrypt ``payload`` with ``key``, which must never be reused."""
+    import numpy as np
+
+    cipher = _cipher(key)
     out = np.empty(len(payload) + TAG_BYTES, np.uint8).data  # A zeroed buffer would take 50% longer.
-    if hasattr(AESGCM, "encrypt_into"):  # cryptography 47 and later, which saves a copy
-        AESGCM(key).encrypt_into(NONCE, payload, head, out)
+    if hasattr(cipher, "encrypt_into"):  # cryptography 47 and later, which saves a copy
+        cipher.encrypt_into(NONCE, payload, None, out)
     else:
-        out[:] = AESGCM(key).encrypt(NONCE, payload, head)
+        out[:] = cipher.encrypt(NONCE, payload, None)
     return out
 
 
-def decrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
-    """Decrypt the output of ``encrypt_chunk``. Raises ``WireError`` if the payload or header was modified."""
+def decrypt_chunk(payload: Any, key: bytes) -> memoryview:
+    """Decrypt the output of ``encrypt_chunk``. Raises ``WireError`` if the payload was modified."""
     import numpy as np
     from cryptography.exceptions import InvalidTag
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     if len(payload) < TAG_BYTES:
         raise WireError(f"An encrypted chunk of {len(payload)} bytes is too short to be valid.")
+    cipher = _cipher(key)
     out = np.empty(len(payload) - TAG_BYTES, np.uint8).data
     try:
-        if hasattr(AESGCM, "decrypt_into"):
-            AESGCM(key).decrypt_into(NONCE, payload, head, out)
+        if hasattr(cipher, "decrypt_into"):
+            cipher.decrypt_into(NONCE, payload, None, out)
         else:
-            out[:] = AESGCM(key).decrypt(NONCE, payload, head)
+            out[:] = cipher.decrypt(NONCE, payload, None)
     except InvalidTag:
         raise WireError("An encrypted chunk was modified in transit.") from None
     return out

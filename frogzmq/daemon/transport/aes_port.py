@@ -5,10 +5,10 @@ LAN. Large chunks may therefore use a second port that has no transport encrypti
 chunk is encrypted with AES-256-GCM instead, or sent in plaintext if both machines set
 ``encryption = "control"``.
 
-The port accepts only chunks, and only those that an authorized machine has *announced* on its CURVE
-connection. The announcement contains the chunk's header and, for an encrypted chunk, its key. An encrypted
-payload must pass authentication with that key, and a plaintext one must match the header's digest, so it does
-not matter which client delivered the payload.
+The port accepts only chunks, and only those whose header is sealed with a *link key*, which this peer has
+sent to an authorized machine on its CURVE connection. For an encrypted chunk, the sealed header also contains
+the chunk's key. An encrypted payload must pass authentication with that key, and a plaintext one must match
+the header's digest, so it does not matter which client delivered the payload.
 
 If this port cannot be used, chunks use the *CURVE lanes*, which are the link's regular parallel connections.
 """
@@ -16,37 +16,30 @@ If this port cannot be used, chunks use the *CURVE lanes*, which are the link's 
 from __future__ import annotations
 
 import logging
-import math
-from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
 
 import zmq
 
 from frogzmq.addresses import BULK_PORT
 from frogzmq.daemon.chunk_receiver import EncodedChunk
-from frogzmq.daemon.transport.aes_chunks import TAG_BYTES, decrypt_chunk
+from frogzmq.daemon.transport.aes_chunks import TAG_BYTES, AesChunk, LinkKey, decrypt_chunk
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.sockets import ZmqSocket, apply_limits, bind, readable
-from frogzmq.errors import VersionMismatch, WireError
+from frogzmq.errors import WireError
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
 from frogzmq.wire.blocks import SparseChunk
-from frogzmq.wire.frames import CHUNK_KIND, NAME_BYTES, ChunkAnnouncement, ChunkHeader
+from frogzmq.wire.frames import SEALED_PREFIX
 
 log = logging.getLogger("frogzmq.fabric")
 
-# Limit on announcements whose chunk has not arrived. Each takes 0.5 KB, and a machine has at most 1,024 in
-# flight.
-MAX_ANNOUNCED = 1 << 14
-# Limits on "early" chunks, which have arrived before their announcement.
-MAX_EARLY_CHUNKS = 256
-MAX_EARLY_BYTES = 32 << 20
-# how long a chunk waits for its announcement, which is small and was sent at the same time
-EARLY_TIMEOUT_S = 10.0
+# The latest chunk numbers that are remembered for each sender. Older ones are rejected as replays. Flow
+# control allows no more chunks than this in flight, so none is overtaken by as many.
+REPLAY_WINDOW = 1024
 # The port's domain in ZeroMQ's authentication protocol. Clients are authorized by address instead of by key
 # (see ``AllowList``).
 AES_DOMAIN = b"chunks"
@@ -59,39 +52,45 @@ HEARTBEAT_INTERVAL_MS = 10_000
 HEARTBEAT_TIMEOUT_MS = 30_000
 
 
-class _Expected(NamedTuple):
-    """A chunk that has been announced."""
+@dataclass(slots=True)
+class _Sender:
+    """A process that has a link key, and the chunk numbers that it has used."""
 
-    sender: PeerId
-    header: ChunkHeader
-    announcement: ChunkAnnouncement
+    peer: PeerId
+    instance: str
+    key: LinkKey = field(default_factory=LinkKey.random)
+    recent: dict[int, None] = field(default_factory=dict)  # in order of arrival
+    forgotten: int = -1  # the highest number that has left ``recent``
+
+    def is_replay(self, number: int) -> bool:
+        return number <= self.forgotten or number in self.recent
+
+    def record(self, number: int) -> None:
+        self.recent[number] = None
+        if len(self.recent) > REPLAY_WINDOW:
+            oldest = next(iter(self.recent))
+            del self.recent[oldest]
+            self.forgotten = max(self.forgotten, oldest)
 
 
 class AesPort:
-    """The receiving side: matches chunks with their announcements and passes them to ``deliver``.
+    """The receiving side: authenticates the headers of chunks, and passes the chunks to ``deliver``.
 
-    The socket is a PULL socket, so it cannot reply and has no routing ids that a client could hijack. A chunk
-    that arrives before its announcement is buffered, with limits on count, bytes and time. The event loop
-    calls ``run`` to enforce the time limit. A dropped chunk is requested again like any other lost chunk.
+    The socket is a PULL socket, so it cannot reply and has no routing ids that a client could hijack. A
+    dropped chunk is requested again like any other lost chunk.
 
     ``deliver`` gets the chunk before it is decrypted, so that another thread can do that. ``allow_plaintext``
-    sets whether unencrypted chunks are accepted.
+    sets whether unencrypted chunks are accepted. ``is_authorized`` is called with a peer id and its instance.
     """
 
-    def __init__(self, clock: Callable[[], float], *, allow_plaintext: bool) -> None:
-        self._clock = clock
+    def __init__(self, is_authorized: Callable[[PeerId, str], bool], *, allow_plaintext: bool) -> None:
+        self._is_authorized = is_authorized
         self._allow_plaintext = allow_plaintext
         self.port = 0  # 0 if this peer has no AES port
         self.deliver: Callable[[PeerId, EncodedChunk], None] = lambda peer, chunk: None
-        self.deadline = math.inf
-        # Counts of malformed or modified chunks, and of chunks that were not announced in time.
-        self.num_invalid = self.num_unannounced = 0
-        self._expected: dict[bytes, list[_Expected]] = {}
-        """A chunk's first frame -> one entry per copy that is expected."""
-        self._num_expected = 0  # total number of entries in ``_expected``
-        self._early: deque[tuple[float, bytes, memoryview]] = deque()  # (arrival time, first frame, payload)
-        self._early_bytes = 0
-        self._to_retry: deque[_Expected] = deque()  # see ``_on_invalid``
+        # Counts of malformed or modified chunks, and of those that were replayed or had no authorized sender.
+        self.num_invalid = self.num_unauthorized = 0
+        self._senders: dict[bytes, _Sender] = {}  # by the ID of their keys
         self._partial_message: list[zmq.Frame] = []  # the frames read so far of the current message
 
     def listen(self, sockets: Sockets, settings: TransportSettings) -> None:
@@ -132,112 +131,55 @@ class AesPort:
                     break
         return True
 
-    def on_announcement(self, peer: str, frame: bytes) -> None:
-        """Handle a chunk announcement from ``peer``'s authenticated connection.
+    def link_key(self, peer: PeerId, instance: str) -> str:
+        """Return the key of a process that has just authenticated. All its links use the same one."""
+        for key_id, sender in list(self._senders.items()):
+            if (sender.peer, sender.instance) == (peer, instance):
+                return sender.key.text
+            if not self._is_allowed(sender):
+                del self._senders[key_id]
+        sender = _Sender(peer, instance)
+        self._senders[sender.key.id] = sender
+        return sender.key.text
 
-        Raises the same errors as ``codec.decode``.
-        """
-        announcement = codec.decode_announcement(frame)
-        if not announcement.key and not self._allow_plaintext:
-            raise WireError(
-                "A plaintext chunk was announced, but this machine accepts only encrypted chunks."
-            )
-        self._expect(_Expected(PeerId(peer), codec.decode_chunk_header(announcement.head), announcement))
-
-    def _expect(self, chunk: _Expected) -> None:
-        name = chunk.announcement.name
-        for index, (_, early_name, payload) in enumerate(self._early):
-            if early_name == name:
-                del self._early[index]
-                self._early_bytes -= len(payload)
-                self._deliver(chunk, payload)
-                return
-        self._expected.setdefault(name, []).append(chunk)
-        self._num_expected += 1
-        if self._num_expected > MAX_ANNOUNCED:
-            self._num_expected -= len(self._expected.pop(next(iter(self._expected))))
+    def _is_allowed(self, sender: _Sender) -> bool:
+        return self._is_authorized(sender.peer, sender.instance)
 
     def on_message(self, frames: list[zmq.Frame]) -> None:
-        """Handle a message on the AES port: deliver it if it was announced, and buffer it otherwise."""
-        name = frames[0].bytes
-        if len(frames) != 2 or not (
-            len(name) == NAME_BYTES or (self._allow_plaintext and _is_plaintext_chunk(name, frames[1]))
-        ):
+        """Handle a message on the AES port: deliver it if its header is authentic and new."""
+        frame = frames[0].bytes
+        if len(frames) != 2 or len(frame) <= SEALED_PREFIX.size:
             self.num_invalid += 1
             return
-        payload = frames[1].buffer
-        expected = self._expected.get(name)
-        if expected:
-            chunk = expected.pop(0)
-            self._num_expected -= 1
-            if not expected:
-                del self._expected[name]
-            self._deliver(chunk, payload)
+        key_id, number = SEALED_PREFIX.unpack_from(frame)
+        sender = self._senders.get(key_id)
+        if sender is None or sender.is_replay(number) or not self._is_allowed(sender):
+            self.num_unauthorized += 1
             return
-        self._early.append((self._clock(), name, payload))
-        self._early_bytes += len(payload)
-        while len(self._early) > MAX_EARLY_CHUNKS or self._early_bytes > MAX_EARLY_BYTES:
-            self._drop_oldest_early()
-        self.deadline = self._early[0][0] + EARLY_TIMEOUT_S if self._early else math.inf
-
-    def _deliver(self, chunk: _Expected, payload: memoryview) -> None:
-        decode = partial(_decode, chunk.announcement, payload)
-        is_authenticated = bool(chunk.announcement.key)
-        on_invalid = partial(self._on_invalid, chunk)
-        self.deliver(chunk.sender, EncodedChunk(chunk.header, decode, is_authenticated, on_invalid))
-
-    def _on_invalid(self, chunk: _Expected, _: WireError) -> None:
-        """Expect a chunk again after a payload did not match it. The real one may still arrive."""
-        self.num_invalid += 1
-        self._to_retry.append(chunk)
-        if len(self._to_retry) > 1:
-            return  # An outer call is looping. Recursing once per invalid early payload would be too deep.
         try:
-            while self._to_retry:
-                self._expect(self._to_retry[0])
-                self._to_retry.popleft()
-        finally:
-            self._to_retry.clear()
+            chunk = sender.key.open(number, frame, frames[1].buffer)
+            header = codec.decode_chunk_header(chunk.head)
+        except WireError:
+            self.num_invalid += 1
+            return
+        # A compressed plaintext chunk could expand to many bytes before it has been verified.
+        if not chunk.key and (not self._allow_plaintext or codec.is_compressed(chunk.head)):
+            self.num_invalid += 1
+            return
+        sender.record(number)
+        on_invalid = partial(self._on_invalid, sender, number)
+        self.deliver(sender.peer, EncodedChunk(header, partial(_decode, chunk), bool(chunk.key), on_invalid))
 
-    def _drop_oldest_early(self) -> None:
-        self._early_bytes -= len(self._early.popleft()[2])
-        self.num_unannounced += 1
-
-    def run(self, now: float) -> None:
-        """Drop early chunks whose announcement did not arrive in time."""
-        while self._early and now >= self._early[0][0] + EARLY_TIMEOUT_S:
-            self._drop_oldest_early()
-        self.deadline = self._early[0][0] + EARLY_TIMEOUT_S if self._early else math.inf
+    def _on_invalid(self, sender: _Sender, number: int, _: WireError) -> None:
+        """Accept a header again after a payload did not match it. The real one may still arrive."""
+        self.num_invalid += 1
+        sender.recent.pop(number, None)
 
     def snapshot(self) -> dict[str, int]:
-        """Return the port's counters for ``peek``.
-
-        ``vouches`` is the number of announcements whose chunk has not arrived. ``unvouched`` is the number of
-        chunks that were dropped without an announcement. ``garbage`` counts invalid messages.
-        """
-        return {
-            "vouches": self._num_expected,
-            "early": len(self._early),
-            "early_bytes": self._early_bytes,
-            "garbage": self.num_invalid,
-            "unvouched": self.num_unannounced,
-        }
+        """Return the port's counters for ``peek``."""
+        return {"garbage": self.num_invalid, "unvouched": self.num_unauthorized}
 
 
-def _decode(announcement: ChunkAnnouncement, payload: memoryview) -> memoryview | SparseChunk:
-    head, key = announcement.head, announcement.key
-    return codec.decode_payload(head, decrypt_chunk(payload, key, head) if key else payload)
-
-
-def _is_plaintext_chunk(head: bytes, payload: zmq.Frame) -> bool:
-    """Return whether the frames are a valid uncompressed plaintext chunk.
-
-    Compressed chunks are rejected, because a few unauthenticated bytes could expand to many.
-    """
-    if head[3:4] != bytes((CHUNK_KIND,)) or codec.is_compressed(head):
-        return False
-    try:
-        codec.decode([head, payload.buffer])
-    except (VersionMismatch, WireError):
-        return False
-    return True
+def _decode(chunk: AesChunk) -> memoryview | SparseChunk:
+    payload = decrypt_chunk(chunk.payload, chunk.key) if chunk.key else chunk.payload
+    return codec.decode_payload(chunk.head, payload)

@@ -6,12 +6,13 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import count
 
 import zmq
 
 from frogzmq.addresses import is_local_network, tcp_endpoint
 from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, host_of, is_loopback
-from frogzmq.daemon.transport.aes_chunks import AesChunk
+from frogzmq.daemon.transport.aes_chunks import AesChunk, LinkKey
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.daemon.transport.sockets import (
@@ -25,7 +26,7 @@ from frogzmq.daemon.transport.sockets import (
 from frogzmq.platform import tcp
 from frogzmq.platform.network import netns_id
 from frogzmq.wire import frames as codec
-from frogzmq.wire.messages.base import Identity
+from frogzmq.wire.messages.connections import Welcome
 
 log = logging.getLogger("frogzmq.fabric")
 
@@ -56,6 +57,7 @@ class AesLink:
     peer: str
     name: str  # the machine's name, for log messages
     address: str
+    key: LinkKey
     plaintext: bool = False  # whether chunks are sent unencrypted
     # why chunks use the CURVE lanes instead; empty while the AES port is in use
     fallback_reason: str = NOT_USED_YET
@@ -84,18 +86,21 @@ class AesSender:
         self._sockets = sockets
         self._settings = settings
         self._links: dict[str, AesLink] = {}
+        self._numbers = count()  # One for all links, because several may have the same key.
         self.on_lost: Callable[[str], None] = lambda peer: None
         self.on_connected: Callable[[], None] = lambda: None  # called for the first chunk on new connections
 
-    def add_link(self, endpoint: str, address: str, identity: Identity) -> None:
+    def add_link(self, endpoint: str, address: str, welcome: Welcome) -> None:
         """Decide whether to use the AES port of a peer that has answered on an encrypted link.
 
         ``endpoint`` identifies the link, and ``address`` is its resolved address.
         """
         host = host_of(address)
+        identity = welcome.who
         # ``identity.clear`` and ``identity.sealed`` say that the peer accepts plaintext and encrypted chunks.
-        link = AesLink(identity.peer, identity.name, "", self._settings.plaintext_chunks and identity.clear)
-        if not identity.bulk_port or not (link.plaintext or (self._settings.aes_chunks and identity.sealed)):
+        plaintext = self._settings.plaintext_chunks and identity.clear
+        link = AesLink(identity.peer, identity.name, "", LinkKey(welcome.link_key), plaintext)
+        if not welcome.link_key or not (link.plaintext or (self._settings.aes_chunks and identity.sealed)):
             link.fallback_reason = f"{identity.name} and this machine do not both support the AES port"
         elif endpoint.startswith(RELAY_SCHEME):
             link.fallback_reason = "the connection is relayed"
@@ -110,6 +115,7 @@ class AesSender:
         if old is None or (old.peer, old.address, old.plaintext) != (link.peer, link.address, link.plaintext):
             self.drop(endpoint)
             self._links[endpoint] = link
+        self._links[endpoint].key = link.key
 
     def drop(self, endpoint: str) -> None:
         link = self._links.pop(endpoint, None)
@@ -143,15 +149,12 @@ class AesSender:
         return True
 
     def send(self, endpoint: str, chunk: AesChunk) -> bool:
-        """Send an admitted chunk. If the result is True, the caller must send the chunk's announcement.
-
-        The result is False if the connections have closed or their queues have filled since ``admit``.
-        """
+        """Send an admitted chunk. Return False if the connections have closed or filled since ``admit``."""
         link = self._links.get(endpoint)
         if link is None or link.socket is None:
             return False
         try:
-            send_first_frame(link.socket, chunk.name, NOBLOCK_MORE)
+            send_first_frame(link.socket, link.key.seal(next(self._numbers), chunk), NOBLOCK_MORE)
             link.socket.send(chunk.payload, zmq.NOBLOCK, copy=False)
         except zmq.Again:
             self._on_send_blocked(link)

@@ -14,7 +14,7 @@ from typing import Any
 from frogzmq.core.connections.flow_control import cost_of
 from frogzmq.daemon.bandwidth.compression import Compression, Compressor
 from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.transport.aes_chunks import AesChunk
+from frogzmq.daemon.transport.aes_chunks import AesChunk, Encryption
 from frogzmq.daemon.transport.transport import SMALL_CHUNK_BYTES, Transport
 from frogzmq.daemon.workers import ChunkTasks
 from frogzmq.digests import NO_DIGEST, digest_chunk
@@ -34,7 +34,7 @@ class _Departure:
     dtype: str | None
     compresses: bool  # whether the link was slow enough for compression
     compression: Compression | None
-    encrypts: bool  # whether it is meant for the AES port
+    encryption: Encryption | None  # None unless it is meant for the AES port
     sparsify: Sparsifier | None = None
     included_bytes: int = 0  # the size of the payload without the omitted blocks
     data: Any = None  # the payload after compression
@@ -49,13 +49,13 @@ class _Departure:
         if sparse is not None:
             self.data = encode_sparse(sparse, 0 if compression is None else compression.width)
             self.width = SPARSE_WIDTH
-            self.encrypts = self.encrypts and len(self.data) > SMALL_CHUNK_BYTES
+            self.encryption = self.encryption if len(self.data) > SMALL_CHUNK_BYTES else None
         elif compression is not None:
             self.data, self.width = compression.run(self.payload)
         else:
             self.data, self.width = self.payload, 0
-        if self.encrypts:
-            self.encrypted = AesChunk.encrypted(codec.encode_chunk(self.header, self.width), self.data)
+        if self.encryption is not None:
+            self.encrypted = self.encryption.run(codec.encode_chunk(self.header, self.width), self.data)
         elif self.header.digest == NO_DIGEST:
             self.header = self.header._replace(digest=digest_chunk(self.payload))
         return self
@@ -81,6 +81,7 @@ class ChunkSender:
         self._should_compress = should_compress
         self.compressor = Compressor()
         self.tasks = ChunkTasks(driver.workers)
+        self._shared: tuple[object, Encryption] | None = None  # see ``_prepare_encryption``
 
     def send(
         self,
@@ -93,8 +94,26 @@ class ChunkSender:
         """See ``DriverNetwork.send_chunk`` and ``send_sparse_chunk``."""
         compresses = self._should_compress(peer, header)
         compression = self._prepare_compression(header, dtype) if compresses else None
-        encrypts = self._transport.admit_encrypted(peer, header)
-        self._start(_Departure(peer, header, payload, dtype, compresses, compression, encrypts, sparsify))
+        encryption = None
+        if self._transport.admit_encrypted(peer, header):
+            encryption = Encryption() if sparsify else self._prepare_encryption(header, compression)
+        self._start(_Departure(peer, header, payload, dtype, compresses, compression, encryption, sparsify))
+
+    def _prepare_encryption(self, header: ChunkHeader, compression: Compression | None) -> Encryption:
+        """Share one encryption among the receivers of a chunk, which are served one after the other.
+
+        Each of them then knows the key, so the digest must prevent it from forging the chunk for the others.
+        """
+        if header.digest == NO_DIGEST:
+            return Encryption()
+        content = header._replace(done=0), compression
+        if self._shared is None or self._shared[0] != content:
+            self._shared = content, Encryption()
+        return self._shared[1]
+
+    def clear_caches(self) -> None:
+        self.compressor.clear_cache()
+        self._shared = None
 
     def _prepare_compression(self, header: ChunkHeader, dtype: str | None) -> Compression | None:
         op = self._driver.ops.get((header.gid, header.seq))
@@ -102,7 +121,7 @@ class ChunkSender:
         return self.compressor.prepare(header, dtype, cache=may_fan_out)
 
     def _start(self, chunk: _Departure) -> None:
-        if chunk.encrypts or chunk.compression or chunk.sparsify or chunk.header.digest == NO_DIGEST:
+        if chunk.encryption or chunk.compression or chunk.sparsify or chunk.header.digest == NO_DIGEST:
             self.tasks.run(chunk.header, chunk.encode, self._finish)
         else:
             self._finish(chunk.encode())
@@ -118,7 +137,7 @@ class ChunkSender:
             build_frames = None if chunk.compresses else partial(self._encode_queued, chunk)
             self._transport.send_chunk(chunk.peer, chunk.header, chunk.data, chunk.width, build_frames)
         elif not self._transport.send_encrypted(chunk.peer, chunk.encrypted):
-            chunk.encrypts, chunk.encrypted = False, None
+            chunk.encryption = chunk.encrypted = None
             self._start(chunk)
             return
         driver.core.stats.bytes_saved += saved_bytes

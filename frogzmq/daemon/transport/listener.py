@@ -18,7 +18,7 @@ from frogzmq.core.connections.contact import DENIED_REMOTELY_TEXT, INBOUND_SCHEM
 from frogzmq.core.events import Event, LinkReceived, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.chunk_receiver import EncodedChunk
-from frogzmq.daemon.transport.aes_port import AES_DOMAIN, AesPort
+from frogzmq.daemon.transport.aes_port import AES_DOMAIN
 from frogzmq.daemon.transport.link import AUTH_FAILED, Credentials, ReturnLink
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.settings import TransportSettings
@@ -187,16 +187,14 @@ def _address(frame: bytes) -> str:
 
 _CHUNK = codec.CHUNK_HEAD[3:]
 _RELAY_MESSAGE = bytes((codec.RELAY_KIND,))
-_ANNOUNCEMENTS = (bytes((codec.ANNOUNCE_KIND,)), bytes((codec.ANNOUNCE_ENCRYPTED_KIND,)))
 ChunkCallback: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
 
 
 class InboundFrames:
     """Decodes frames from authorized peers and dispatches them. Invalid frames are counted per sender."""
 
-    def __init__(self, stats: Counters, aes_port: AesPort) -> None:
+    def __init__(self, stats: Counters) -> None:
         self.stats = stats
-        self._aes_port = aes_port
         self.sink: Callable[[Event], None] = lambda event: None  # receives events for the core
         self.on_chunk: ChunkCallback = lambda peer, header, payload: None  # the digest is not verified yet
         self.on_encoded_chunk: Callable[[PeerId, EncodedChunk], None] = lambda peer, chunk: None
@@ -204,22 +202,15 @@ class InboundFrames:
         self.on_relay_message: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
 
     def handle_data(self, peer: str, frames: list[zmq.Frame]) -> bool:
-        """Handle a chunk, a chunk announcement for the AES port, or a relay message.
-
-        Returns False for any other message.
-        """
+        """Handle a chunk or a relay message. Returns False for any other message."""
         kind = frames[0].bytes[3:4]  # follows two magic bytes and the protocol version
         if kind == _CHUNK:
             self._handle_chunk(peer, frames)
             return True
-        is_announcement = kind in _ANNOUNCEMENTS and len(frames) == 1 and self._aes_port.port
-        if not is_announcement and not (kind == _RELAY_MESSAGE and len(frames) == 2):
+        if kind != _RELAY_MESSAGE or len(frames) != 2:
             return False
         try:
-            if is_announcement:
-                self._aes_port.on_announcement(peer, frames[0].bytes)
-            else:
-                self.on_relay_message(peer, frames[0].bytes, frames[1].bytes)
+            self.on_relay_message(peer, frames[0].bytes, frames[1].bytes)
         except (VersionMismatch, WireError) as error:
             self.rejected(peer, error)
         return True
@@ -411,7 +402,7 @@ class Listener:
 
     # ----------------------------------------------------------------- receiving
     def _on_message(self, router: _Router, route: bytes, frames: list[zmq.Frame]) -> None:
-        peer, instance, valid = _parse_route(route)
+        peer, instance, valid = parse_route(route)
         if not valid or not frames:
             self._sockets.stats.strangers += 1
             return
@@ -490,7 +481,7 @@ class Listener:
         """Reply on the connection ``route``. A ``Welcome`` also lets that client send other message types."""
         router = self._local_router if route[:1] == self._local_router.prefix else self._external_router
         if isinstance(message, Welcome):
-            peer, instance, valid = _parse_route(route[1:])
+            peer, instance, valid = parse_route(route[1:])
             if valid:
                 # The peer's previous instance may still be running and must learn that it was replaced, so it
                 # stays accepted. Older instances are removed, which keeps the set bounded.
@@ -505,6 +496,12 @@ class Listener:
 
     def is_authenticated(self, route: bytes) -> bool:
         return self._external_router.encrypted and route[:1] == self._external_router.prefix
+
+    def is_authorized(self, peer: PeerId, instance: str) -> bool:
+        """Return whether a process on another machine has been welcomed, and is still authorized."""
+        grant = self.allow_list.authorization.grants.get(peer)
+        is_greeted = (self._external_router.prefix, peer, instance) in self._greeted
+        return is_greeted and grant is not None and self.allow_list.is_authorized(grant.key)
 
     def return_link(self, peer: str) -> ReturnLink | None:
         """Create a link to ``peer`` over its newest inbound connection, or return None if it has none."""
@@ -544,7 +541,7 @@ class Listener:
 
 
 @lru_cache(maxsize=4096)
-def _parse_route(route: bytes) -> tuple[str, str, bool]:
+def parse_route(route: bytes) -> tuple[str, str, bool]:
     """Parse a routing id of the form ``peer:instance:connection`` into (peer, instance, is valid)."""
     try:
         peer, instance, _ = route.decode("ascii").split(":")

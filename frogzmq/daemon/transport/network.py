@@ -180,7 +180,7 @@ class PeerNetwork:
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
         if seq is None:
-            self.sender.compressor.clear_cache()
+            self.sender.clear_caches()
         costs = self.transport.pop_dropped_costs() if self.transport.scheduler.drop_chunks(gid, seq) else ()
         return [(PeerId(peer), cost) for peer, cost in costs]
 

@@ -23,7 +23,14 @@ from frogzmq.daemon.transport.aes_port import AesPort
 from frogzmq.daemon.transport.aes_sender import AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
 from frogzmq.daemon.transport.link import Credentials, Link, ReturnLink
-from frogzmq.daemon.transport.listener import AUTH_GRACE_S, REPLY_TYPES, InboundFrames, Listener, key_owner
+from frogzmq.daemon.transport.listener import (
+    AUTH_GRACE_S,
+    REPLY_TYPES,
+    InboundFrames,
+    Listener,
+    key_owner,
+    parse_route,
+)
 from frogzmq.daemon.transport.reactor import Sockets
 from frogzmq.daemon.transport.relay import Relay
 from frogzmq.daemon.transport.settings import TransportSettings
@@ -57,8 +64,7 @@ class Transport:
     (parallel connections for bulk data).
 
     *Announcements* are broadcasts that tell a group which chunks this machine has. They use the control
-    connections too, or a single PUB socket if ``pub_port`` is set. They are unrelated to the chunk
-    announcements of ``aes_port``.
+    connections too, or a single PUB socket if ``pub_port`` is set.
     """
 
     def __init__(
@@ -81,9 +87,9 @@ class Transport:
         self._num_closed_links = 0
         self.sockets = sockets = Sockets(stats, poller, settings.io_threads)
         try:
-            self.aes_port = AesPort(time.monotonic, allow_plaintext=settings.plaintext_chunks)
-            self.frames = InboundFrames(stats, self.aes_port)
+            self.frames = InboundFrames(stats)
             self.listener = Listener(sockets, credentials, settings, self.frames)
+            self.aes_port = AesPort(self.listener.is_authorized, allow_plaintext=settings.plaintext_chunks)
             if settings.aes_chunks or settings.plaintext_chunks:
                 self.aes_port.listen(sockets, settings)
             ports = {self.listener.port, self.listener.pub_port, self.aes_port.port}
@@ -259,7 +265,7 @@ class Transport:
                 link.peer = identity.peer
                 link.instance = identity.instance
                 if link.key and self.aes_port.port:
-                    self.aes_sender.add_link(link.endpoint, link.address, identity)
+                    self.aes_sender.add_link(link.endpoint, link.address, message)
         if isinstance(message, REPLY_TYPES):
             self.frames.sink(LinkReceived(link.endpoint, message))
         elif message is not None and link.peer:
@@ -346,8 +352,11 @@ class Transport:
         if route[:1] == LINK_ROUTE_PREFIX:
             self.send_link(route[1:].decode(), message)
             return
+        peer, instance, _ = parse_route(route[1:])
+        if isinstance(message, Welcome) and self.aes_port.port and self.listener.is_authenticated(route):
+            message = Welcome(who=message.who, link_key=self.aes_port.link_key(PeerId(peer), instance))
         self.listener.reply(route, message)
-        return_endpoint = INBOUND_SCHEME + route[1:].decode().partition(":")[0]
+        return_endpoint = INBOUND_SCHEME + peer
         if isinstance(message, Welcome) and return_endpoint in self.links:
             self.dial(return_endpoint, "")  # The peer has reconnected, so data in flight to it is lost.
 
@@ -408,7 +417,7 @@ class Transport:
             link.bytes_out += len(head) + len(payload)
             return True
         is_admitted = not width and self.aes_sender.admit(link.endpoint, head, plaintext=True)
-        if is_admitted and self._send_to_aes_port(link, AesChunk.plaintext(head, payload)):
+        if is_admitted and self._send_to_aes_port(link, AesChunk(head, payload)):
             return True
         return self._send(link, head, payload, bulk=True)
 
@@ -446,8 +455,9 @@ class Transport:
     def _send_to_aes_port(self, link: AnyLink, chunk: AesChunk) -> bool:
         if not self.aes_sender.send(link.endpoint, chunk):
             return False
-        link.bytes_out += len(chunk.name) + len(chunk.payload)
-        return self._send(link, chunk.announcement, defer_read=True)
+        link.messages_out += 1
+        link.bytes_out += len(chunk.head) + len(chunk.payload)
+        return True
 
     def pop_dropped_costs(self) -> list[tuple[str, int]]:
         """Return (peer, flow-control cost of its dropped chunks) pairs, and reset the costs."""

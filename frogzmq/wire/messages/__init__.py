@@ -2,7 +2,7 @@
 
 Subclasses of ``Control`` travel between peers (``wire.frames``). Subclasses of ``RankJson`` and named tuples
 travel between a process and its own peer (``wire.local``). Field names are part of the wire format. Each
-message has a *kind* number. Kinds are append-only; 42, 49 and 73 to 76 are retired between peers.
+message has a *kind* number. Kinds are append-only; 34, 35, 42, 49 and 73 to 76 are retired between peers.
 """
 
 from frogzmq.wire.messages.base import Identity
@@ -10,4 +10,4 @@ from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 __all__ = ["PROTOCOL", "GroupOptions", "Identity", "JoinGroup", "Member"]  # public, for ``Client.join``
 
-PROTOCOL = 25  #: Version of all messages between processes. Both ends of a connection must use the same one.
+PROTOCOL = 26  #: Version of all messages between processes. Both ends of a connection must use the same one.

@@ -20,6 +20,10 @@ class Welcome(Control, kind=2):
     """Accepts a ``Hello`` and identifies the peer that was reached. Sent on the same connection."""
 
     who: Identity
+    link_key: Annotated[str, Field(pattern=r"^([0-9a-f]{80})?$", repr=False)] = ""
+    """The ID (8 bytes) and the key (32 bytes) with which to seal chunks for this peer's ``bulk_port``, in
+    hex. It is sent only on an encrypted connection.
+    """
 
 
 class Refuse(Control, kind=3):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import time
-import traceback
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -19,34 +18,36 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from frogzmq.core.settings import CoreSettings
 from frogzmq.daemon.chunk_receiver import EncodedChunk
-from frogzmq.daemon.transport import aes_port, aes_sender
-from frogzmq.daemon.transport.aes_chunks import AesChunk, decrypt_chunk, encrypt_chunk
-from frogzmq.daemon.transport.aes_port import RECV_HWM, AesPort
+from frogzmq.daemon.transport import aes_sender
+from frogzmq.daemon.transport.aes_chunks import AesChunk, Encryption, LinkKey, decrypt_chunk, encrypt_chunk
+from frogzmq.daemon.transport.aes_port import RECV_HWM, REPLAY_WINDOW, AesPort
 from frogzmq.daemon.transport.aes_sender import BASE_ALLOWED_RETRANSMITS, AesSender
 from frogzmq.daemon.transport.settings import TransportSettings
-from frogzmq.errors import VersionMismatch, WireError
+from frogzmq.errors import WireError
 from frogzmq.platform.linux.tcp import tcp_sockets
 from frogzmq.wire import frames
 from frogzmq.wire.floats import compress_floats
-from frogzmq.wire.frames import ChunkHeader, announce, announce_encrypted, decode_announcement
+from frogzmq.wire.frames import SEALED_PREFIX, ChunkHeader
 from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages.connections import Welcome
 
 HEAD = frames.encode_chunk(CHUNK)
 ONE = "00000000000000aa"
 TWO = "00000000000000bb"
-NAME = bytes(range(16))
-KEY = bytes(range(32))
-ENCRYPTED = (bytes(encrypt_chunk(PAYLOAD, KEY, HEAD)), announce_encrypted(NAME, KEY, HEAD))
+LINK_KEY = LinkKey.random()
+PLAINTEXT = AesChunk(HEAD, PAYLOAD)
+ENCRYPTED = Encryption().run(HEAD, PAYLOAD)
 plaintext_and_encrypted = pytest.mark.parametrize("clear", [True, False])
 """Runs a test with both plaintext and encrypted chunks."""
 
 
 class Receiver:
-    """An ``AesPort`` with a fake clock. Records the chunks that it delivers."""
+    """An ``AesPort`` that has issued keys to ``ONE`` and ``TWO``. Records the chunks that it delivers."""
 
     def __init__(self, *, clear: bool = True) -> None:
-        self.now = 100.0
-        self.port = AesPort(lambda: self.now, allow_plaintext=clear)
+        self.authorized = {(ONE, "first"), (TWO, "first")}
+        self.port = AesPort(lambda *sender: sender in self.authorized, allow_plaintext=clear)
+        self.keys = {peer: LinkKey(self.port.link_key(peer, "first")) for peer in (ONE, TWO)}
         self.delivered: list[tuple[str, ChunkHeader, bytes]] = []
         self.authenticated: list[bool] = []
         self.held = None  # If this is a list, chunks wait in it until the test decodes them.
@@ -68,187 +69,135 @@ class Receiver:
     def receive(self, *parts: bytes) -> None:
         self.port.on_message([zmq.Frame(part) for part in parts])
 
+    def send(self, number: int, chunk: AesChunk = ENCRYPTED, peer: str = ONE) -> None:
+        self.receive(self.keys[peer].seal(number, chunk), chunk.payload)
+
 
 @plaintext_and_encrypted
-@pytest.mark.parametrize("early", [False, True])
-def test_chunk_is_delivered_once_per_announcement_in_either_arrival_order(early: bool, clear: bool) -> None:
+def test_replayed_chunk_is_delivered_once(clear: bool) -> None:
     receiver = Receiver(clear=clear)
-    chunk_frames, announcement_frame = (
-        ((HEAD, PAYLOAD), announce(HEAD)) if clear else ((NAME, ENCRYPTED[0]), ENCRYPTED[1])
-    )
-    for _ in range(3):  # A chunk that is captured and replayed is not delivered again.
-        if early:
-            receiver.receive(*chunk_frames)
-    receiver.port.on_announcement(ONE, announcement_frame)
     for _ in range(3):
-        if not early:
-            receiver.receive(*chunk_frames)
-    assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
-    # Two machines may hold the same bytes. Each one is credited.
-    receiver.port.on_announcement(TWO, announcement_frame)
+        for peer in (ONE, TWO):  # Two machines may hold the same bytes. Each one is credited.
+            receiver.send(0, PLAINTEXT if clear else ENCRYPTED, peer)
     assert receiver.delivered == [(ONE, CHUNK, PAYLOAD), (TWO, CHUNK, PAYLOAD)]
     assert receiver.authenticated == [not clear] * 2
+    assert receiver.port.snapshot() == {"garbage": 0, "unvouched": 4}
 
 
-def test_chunk_whose_header_differs_from_the_announcement_is_not_delivered() -> None:
+def test_chunks_may_overtake_each_other_but_none_can_be_replayed_later() -> None:
     receiver = Receiver()
-    receiver.port.on_announcement(ONE, announce(HEAD))
-    others = [
-        CHUNK._replace(index=4),
-        CHUNK._replace(seq=8),
-        CHUNK._replace(done=7),
-        CHUNK._replace(gid=bytes(16)),
-        CHUNK._replace(digest=bytes(32)),
-        CHUNK._replace(descriptor=bytes(8)),
-    ]
-    for other in others:
-        receiver.receive(frames.encode_chunk(other), PAYLOAD)
+    windows = [reversed(range(start, start + REPLAY_WINDOW)) for start in (0, REPLAY_WINDOW)]
+    numbers = [3 * number for window in windows for number in window]  # Other receivers get the rest.
+    for number in numbers * 2:
+        receiver.send(number)
+    assert len(receiver.delivered) == len(numbers)
+    assert all(len(sender.recent) <= REPLAY_WINDOW for sender in receiver.port._senders.values())
+
+
+@plaintext_and_encrypted
+def test_any_change_to_a_header_is_rejected_and_does_not_use_up_its_number(clear: bool) -> None:
+    receiver = Receiver(clear=clear)
+    chunk = PLAINTEXT if clear else ENCRYPTED
+    frame = receiver.keys[ONE].seal(5, chunk)
+    for index in range(len(frame)):
+        receiver.receive(frame[:index] + bytes((frame[index] ^ 1,)) + frame[index + 1 :], chunk.payload)
+        receiver.receive(frame[:index], chunk.payload)
+    receiver.receive(receiver.keys[TWO].id + frame[len(receiver.keys[TWO].id) :], chunk.payload)
     assert receiver.delivered == []
-    receiver.port.run(receiver.now + aes_port.EARLY_TIMEOUT_S)
-    assert receiver.port.snapshot() == {
-        "vouches": 1,
-        "early": 0,
-        "early_bytes": 0,
-        "garbage": 0,
-        "unvouched": len(others),
-    }
+    assert sum(receiver.port.snapshot().values()) == 2 * len(frame) + 1
+    receiver.receive(frame, chunk.payload)
+    assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
 
 
-@pytest.mark.parametrize("early", [False, True])
-def test_tampered_encrypted_chunk_is_rejected_and_the_genuine_one_is_delivered(early: bool) -> None:
+def test_tampered_payload_is_rejected_and_the_genuine_one_is_delivered() -> None:
     receiver = Receiver(clear=False)
-    payload, announcement_frame = ENCRYPTED
-    header = CHUNK._replace(index=4)
+    payload = bytes(ENCRYPTED.payload)
     tampered = [
         payload[:-1] + bytes((payload[-1] ^ 1,)),
         bytes((payload[0] ^ 1,)) + payload[1:],
         b"",
         payload[:-1],
-        encrypt_chunk(PAYLOAD, KEY, frames.encode_chunk(header)),
-        encrypt_chunk(PAYLOAD, bytes(32), HEAD),
-        encrypt_chunk(PAYLOAD + b"x", KEY, HEAD),
+        Encryption().run(HEAD, PAYLOAD).payload,
+        encrypt_chunk(PAYLOAD + b"x", ENCRYPTED.key),
     ]
     for number, wrong in enumerate(tampered, 1):
-        if early:
-            receiver.receive(NAME, wrong)
-            receiver.port.on_announcement(ONE, announcement_frame)
-        else:
-            receiver.port.on_announcement(ONE, announcement_frame)
-            receiver.receive(NAME, wrong)
+        receiver.send(number, ENCRYPTED._replace(payload=wrong))
         assert receiver.port.snapshot()["garbage"] == number
         assert receiver.delivered == []
-        receiver.receive(NAME, payload)
+        receiver.send(number)
         assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
         receiver.delivered.clear()
-        assert receiver.port.snapshot()["vouches"] == 0
 
 
-def test_genuine_chunk_that_arrives_while_a_forged_one_is_being_decrypted_is_delivered_once() -> None:
+def test_header_admits_one_payload_at_a_time() -> None:
     receiver = Receiver(clear=False)
     receiver.held = []
-    payload, announcement_frame = ENCRYPTED
-    receiver.port.on_announcement(ONE, announcement_frame)
-    for copy in (bytes(len(payload)), payload, payload):
-        receiver.receive(NAME, copy)
-    while receiver.held:
-        assert len(receiver.held) == 1, "an announcement admits one payload at a time"
-        receiver.decode(*receiver.held.pop())
+    for _ in range(3):
+        receiver.send(0, ENCRYPTED._replace(payload=bytes(len(ENCRYPTED.payload))))
+    assert len(receiver.held) == 1
+
+
+def test_key_is_valid_only_while_its_process_is_authorized() -> None:
+    receiver = Receiver()
+    assert receiver.port.link_key(ONE, "first") == receiver.keys[ONE].text, "a second link keeps the key"
+    receiver.authorized = {(ONE, "second"), (TWO, "first")}
+    receiver.send(0)
+    assert receiver.delivered == []
+    restarted = LinkKey(receiver.port.link_key(ONE, "second"))
+    assert len({restarted.text, *(key.text for key in receiver.keys.values())}) == 3
+    assert len(receiver.port._senders) == 2, "the old key must be deleted"
+    receiver.keys[ONE] = restarted
+    receiver.send(0)
     assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
-    assert receiver.port.snapshot()["garbage"] == 1
 
 
-def test_genuine_chunk_is_found_behind_a_full_buffer_of_invalid_early_ones() -> None:
-    receiver = Receiver(clear=False)
-    depths = set()
-
-    def decode_and_record_depth(peer, chunk):
-        depths.add(len(list(traceback.walk_stack(None))))
-        receiver.decode(peer, chunk)
-
-    receiver.port.deliver = decode_and_record_depth
-    for payload in [bytes(32)] * (aes_port.MAX_EARLY_CHUNKS - 1) + [ENCRYPTED[0]]:
-        receiver.receive(NAME, payload)
-    receiver.port.on_announcement(ONE, ENCRYPTED[1])
-    assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
-    assert len(depths) <= 2, "the stack must not grow with the number of invalid chunks"
+def test_link_key_is_not_logged() -> None:
+    assert LINK_KEY.text not in repr(welcome())
 
 
 def test_encrypted_chunk_may_be_compressed() -> None:
     receiver = Receiver(clear=False)
     plain = bytes(400)
     head = frames.encode_chunk(CHUNK._replace(size=400), 4)
-    payload = compress_floats(plain, 4)
-    assert payload is not None
-    receiver.port.on_announcement(ONE, announce_encrypted(NAME, KEY, head))
-    receiver.receive(NAME, encrypt_chunk(payload, KEY, head))
+    receiver.send(0, Encryption().run(head, compress_floats(plain, 4)))
     assert receiver.delivered == [(ONE, CHUNK._replace(size=400), plain)]
 
 
 def test_plaintext_chunks_are_rejected_unless_enabled() -> None:
     receiver = Receiver(clear=False)
-    receiver.receive(HEAD, PAYLOAD)
-    with pytest.raises(WireError, match="plaintext chunk was announced"):
-        receiver.port.on_announcement(ONE, announce(HEAD))
+    receiver.send(0, PLAINTEXT)
     assert receiver.delivered == []
-    assert receiver.port.snapshot() == {
-        "vouches": 0,
-        "early": 0,
-        "early_bytes": 0,
-        "garbage": 1,
-        "unvouched": 0,
-    }
+    assert receiver.port.snapshot() == {"garbage": 1, "unvouched": 0}
 
 
 def test_messages_other_than_chunks_are_counted_as_garbage() -> None:
     receiver = Receiver()
-    hello = frames.MAGIC + bytes((PROTOCOL, 1)) + b"{}"
-    newer_version = HEAD[:2] + bytes((PROTOCOL + 1,)) + HEAD[3:]
-    garbage = [
-        (b"",),
-        (hello,),
-        (hello, b"x"),
-        (HEAD,),
-        (HEAD, PAYLOAD, b""),
-        (HEAD, PAYLOAD + b"x"),
-        (HEAD[:50], b""),
-        (newer_version, PAYLOAD),
-        (announce(HEAD),),
-        (announce(HEAD), PAYLOAD),
-        # A compressed plaintext chunk could expand to many bytes before it has been authenticated.
-        (frames.encode_chunk(CHUNK._replace(size=400), 4), compress_floats(bytes(400), 4) or b""),
-    ]
-    for parts in garbage:
+    frame = receiver.keys[ONE].seal(0, PLAINTEXT)
+    messages = [(b"",), (b"x", b"x"), (frame,), (frame, PAYLOAD, b""), (frame, PAYLOAD + b"x")]
+    for parts in messages:
         receiver.receive(*parts)
-    assert receiver.port.snapshot()["garbage"] == len(garbage)
-    assert receiver.port.snapshot()["early"] == 0
-    for frame in (announce(HEAD), ENCRYPTED[1]):
-        for wrong in (frame[:-1], frame + b"x", b"XX" + frame[2:], frame[:4], b""):
-            with pytest.raises(WireError):
-                receiver.port.on_announcement(ONE, wrong)
-    with pytest.raises(WireError, match="role 7"):
-        receiver.port.on_announcement(ONE, announce(frames.encode_chunk(CHUNK._replace(role=7))))
-    with pytest.raises(VersionMismatch):
-        receiver.port.on_announcement(ONE, announce(newer_version))
+    chunks = [
+        AesChunk(HEAD[:50], b""),
+        AesChunk(HEAD, PAYLOAD, bytes(16)),
+        AesChunk(HEAD[:2] + bytes((PROTOCOL + 1,)) + HEAD[3:], PAYLOAD),
+        AesChunk(frames.encode_chunk(CHUNK._replace(role=7)), PAYLOAD),
+        # A compressed plaintext chunk could expand to many bytes before it has been authenticated.
+        AesChunk(frames.encode_chunk(CHUNK._replace(size=400), 4), compress_floats(bytes(400), 4)),
+    ]
+    for number, chunk in enumerate(chunks, 1):
+        receiver.send(number, chunk)
+    assert receiver.delivered == []
+    assert receiver.port.snapshot()["garbage"] == len(messages) + len(chunks)
 
 
-def test_unmatched_chunks_and_announcements_are_bounded_and_early_chunks_expire() -> None:
-    receiver = Receiver()
-    big = bytes(1 << 20)
-    for number in range(600):
-        payload = big if number < 100 else PAYLOAD
-        header = CHUNK._replace(index=number, size=len(payload))
-        receiver.receive(frames.encode_chunk(header), payload)
-        snapshot = receiver.port.snapshot()
-        assert snapshot["early"] <= aes_port.MAX_EARLY_CHUNKS
-        assert snapshot["early_bytes"] <= aes_port.MAX_EARLY_BYTES
-    for number in range(aes_port.MAX_ANNOUNCED + 100):
-        receiver.port.on_announcement(ONE, announce(frames.encode_chunk(CHUNK._replace(index=1000 + number))))
-    assert receiver.port.snapshot()["vouches"] == aes_port.MAX_ANNOUNCED
-    assert receiver.port.deadline == receiver.now + aes_port.EARLY_TIMEOUT_S
-    receiver.port.run(receiver.port.deadline)
-    assert receiver.port.snapshot()["early_bytes"] == 0
-    assert receiver.port.snapshot()["unvouched"] == 600
-    assert receiver.port.deadline == float("inf")
+def welcome(**identity_fields: object) -> Welcome:
+    """Return the sample peer's reply, which has a key if that peer has an AES port."""
+    who = IDENTITY.model_copy(update=identity_fields)
+    return Welcome(who=who, link_key=LINK_KEY.text if who.bulk_port else "")
+
+
+def open_message(first: bytes, payload: bytes) -> AesChunk:
+    return LINK_KEY.open(SEALED_PREFIX.unpack_from(first)[1], first, payload)
 
 
 class Sender:
@@ -264,7 +213,6 @@ class Sender:
             context=context, watch=self.drains.__setitem__, unwatch=self.drains.__delitem__
         )
         self.lanes = AesSender(sockets, settings)
-        self.announcements: list[bytes] = []
         self.lost: list[str] = []
         self.lanes.on_lost = self.lost.append
 
@@ -272,10 +220,8 @@ class Sender:
         header = CHUNK._replace(index=index, size=len(payload))
         head = frames.encode_chunk(header)
         plaintext = self.lanes.link_status("link")["clear"]
-        chunk = (AesChunk.plaintext if plaintext else AesChunk.encrypted)(head, payload)
-        is_sent = self.lanes.admit("link", head, plaintext=plaintext) and self.lanes.send("link", chunk)
-        self.announcements += [chunk.announcement] * is_sent
-        return is_sent
+        chunk = AesChunk(head, payload) if plaintext else Encryption().run(head, payload)
+        return self.lanes.admit("link", head, plaintext=plaintext) and self.lanes.send("link", chunk)
 
     def poll_until(self, condition: Callable[[], bool]) -> None:
         def drain_all() -> None:
@@ -312,11 +258,7 @@ def linked_sender(
     sender = Sender(context, *modes)
     port = listener(context)
     number = port.bind_to_random_port("tcp://127.0.0.1")
-    sender.lanes.add_link(
-        "link",
-        "tcp://127.0.0.1:1",
-        IDENTITY.model_copy(update={"netns": "", "bulk_port": number, **identity_fields}),
-    )
+    sender.lanes.add_link("link", "tcp://127.0.0.1:1", welcome(netns="", bulk_port=number, **identity_fields))
     return sender, port
 
 
@@ -329,28 +271,16 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     port = listener(context)
     assert not sender.send(0), "the port's address is not known yet"
     number = free_port()
-    sender.lanes.add_link(
-        "link",
-        "tcp://127.0.0.1:1",
-        IDENTITY.model_copy(update={"netns": "", "bulk_port": number, modes: True}),
-    )
+    sender.lanes.add_link("link", "tcp://127.0.0.1:1", welcome(netns="", bulk_port=number, **{modes: True}))
     assert not sender.send(0), "nothing is listening on the port yet"
     port.bind(f"tcp://127.0.0.1:{number}")
     sender.poll_until(lambda: sender.send(1))
     assert sender.lanes.is_encrypting("link") == (modes == "sealed")
-    name, payload = port.recv_multipart()
-    expected = frames.encode_chunk(CHUNK._replace(index=1))
-    announcement = decode_announcement(sender.announcements[0])
-    assert (name, announcement.head) == (announcement.name, expected)
-    if modes == "clear":
-        assert (name, payload) == (expected, PAYLOAD)
-    else:
-        assert len(payload) == len(PAYLOAD) + 16
-        assert decrypt_chunk(payload, announcement.key, expected) == PAYLOAD
+    chunk = open_message(*port.recv_multipart())
+    assert chunk.head == frames.encode_chunk(CHUNK._replace(index=1))
+    assert (chunk.payload if modes == "clear" else decrypt_chunk(chunk.payload, chunk.key)) == PAYLOAD
     sender.lanes.add_link(
-        "link",
-        "tcp://127.0.0.1:1",
-        IDENTITY.model_copy(update={"netns": "", "bulk_port": number, modes: True}),
+        "link", "tcp://127.0.0.1:1", welcome(netns="", bulk_port=number, **{modes: True})
     )  # A repeated handshake changes nothing.
     assert sender.lanes.link_status("link") == {
         "at": f"tcp://127.0.0.1:{number}",
@@ -376,12 +306,27 @@ def test_plaintext_is_used_only_if_both_machines_enable_it(
     context: zmq.Context, mine: tuple[str, ...], theirs: list[str]
 ) -> None:
     sender, port = linked_sender(context, mine, **dict.fromkeys(theirs, True))
+    keys = set()
     for index in range(5):
         sender.poll_until(lambda index=index: sender.send(index))
         assert not sender.lanes.admit("link", frames.encode_chunk(CHUNK._replace(index=9)), plaintext=True)
-        assert all(PAYLOAD not in frame and HEAD[8:40] not in frame for frame in port.recv_multipart())
-    keys = {decode_announcement(announcement_frame).key for announcement_frame in sender.announcements}
+        message = port.recv_multipart()
+        assert all(PAYLOAD not in frame and HEAD[8:40] not in frame for frame in message)
+        keys.add(open_message(*message).key)
     assert len(keys) == 5, "a key must never be reused"
+    port.close(0)
+
+
+def test_new_link_with_the_same_key_repeats_no_nonce(context: zmq.Context) -> None:
+    sender, port = linked_sender(context, ["sealed"], sealed=True)
+    number = int(sender.lanes.link_status("link")["at"].rpartition(":")[2])
+    prefixes = set()
+    for _ in range(3):
+        sender.poll_until(lambda: sender.send(0))
+        prefixes.add(SEALED_PREFIX.unpack_from(port.recv_multipart()[0]))
+        sender.lanes.drop("link")
+        sender.lanes.add_link("link", "tcp://127.0.0.1:1", welcome(netns="", bulk_port=number, sealed=True))
+    assert len(prefixes) == 3
     port.close(0)
 
 
@@ -474,7 +419,7 @@ def test_fallback_reason_if_the_port_cannot_be_used(
 ) -> None:
     sender = Sender(context, "sealed")
     endpoint = "via://relay/peer" if "relayed" in reason else "link"
-    sender.lanes.add_link(endpoint, address, IDENTITY.model_copy(update={"bulk_port": port}))
+    sender.lanes.add_link(endpoint, address, welcome(bulk_port=port))
     assert not sender.lanes.admit(endpoint, HEAD, plaintext=False)
     assert reason in sender.lanes.link_status(endpoint)["why"]
     assert sender.lanes.link_status(endpoint)["at"] == ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -19,11 +19,12 @@ from frogzmq.core.events import MessageKey
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.transport import aes_chunks
 from frogzmq.daemon.transport.chunk_sender import ChunkSender
 from frogzmq.digests import NO_DIGEST, digest_chunk
 from frogzmq.types import Role
 from frogzmq.wire.floats import compress_floats
-from frogzmq.wire.frames import decode_announcement, message_seq
+from frogzmq.wire.frames import message_seq
 
 SIZE = 100_000
 
@@ -82,17 +83,23 @@ def link(tmp_path):
     two.close()
 
 
-@pytest.mark.parametrize("compresses", [False, True])
-def test_each_chunk_needs_one_task_and_a_new_key_in_any_order(link, compresses, monkeypatch):
-    link.compresses = compresses
+@pytest.fixture
+def keys(link, monkeypatch):
+    """The key of each encryption, from the moment that the link is open."""
     keys = []
-    on_announcement = link.two.transport.aes_port.on_announcement
+    encrypt_chunk = aes_chunks.encrypt_chunk
 
-    def record_key(peer, frame):
-        keys.append(decode_announcement(frame).key)
-        on_announcement(peer, frame)
+    def record_key(payload, key):
+        keys.append(key)
+        return encrypt_chunk(payload, key)
 
-    monkeypatch.setattr(link.two.transport.aes_port, "on_announcement", record_key)
+    monkeypatch.setattr(aes_chunks, "encrypt_chunk", record_key)
+    return keys
+
+
+@pytest.mark.parametrize("compresses", [False, True])
+def test_each_chunk_needs_one_task_and_a_new_key_in_any_order(link, compresses, keys):
+    link.compresses = compresses
     for index in range(8):
         link.send(index)
     assert len(link.workers.held) == 8
@@ -100,6 +107,37 @@ def test_each_chunk_needs_one_task_and_a_new_key_in_any_order(link, compresses, 
     assert link.receive(8) == {index: (NO_DIGEST, floats(index)) for index in range(8)}
     assert len(set(keys)) == 8
     assert (link.stats.bytes_saved > 8 * SIZE // 10) == compresses
+
+
+@pytest.mark.parametrize("compresses", [False, True])
+@pytest.mark.parametrize("has_digest", [False, True])
+def test_receivers_share_one_encryption_only_if_a_digest_protects_it(
+    link, keys, tmp_path, has_digest, compresses
+):
+    with closing(Node(tmp_path / "three", aes=True)) as three:
+        link.one.events.clear()
+        other = Link(link.one, three)
+        keys.clear()
+        link.compresses = compresses
+        link.driver.ops[CHUNK.gid, CHUNK.seq].local_plan.has_one_receiver = lambda role: False
+        for index in range(2):
+            digest = digest_chunk(floats(index)) if has_digest else NO_DIGEST
+            for done, peer in enumerate((link.peer, other.peer)):
+                header = CHUNK._replace(index=index, size=SIZE, digest=digest, done=done)
+                link.sender.send(peer, header, floats(index), "float32")
+        link.workers.finish_in_reverse()
+        for receiver in (link, other):
+            payloads = {index: payload for index, (_, payload) in receiver.receive(2).items()}
+            assert payloads == {0: floats(0), 1: floats(1)}
+    assert len(set(keys)) == len(keys) == (2 if has_digest else 4)
+
+
+def test_machine_that_is_denied_cannot_use_its_link_key(link):
+    link.two.transport.allow_list.authorization.denied.add(link.one.who.peer)
+    link.send(0)
+    link.workers.finish()
+    poll_until(lambda: link.two.transport.aes_port.num_unauthorized, link.one, link.two)
+    assert link.two.chunks == []
 
 
 def test_chunk_whose_buffer_was_released_is_not_sent_and_its_credit_is_refunded(link):
