@@ -71,6 +71,13 @@ class PairedCluster(Cluster):
             identity = other.me.model_copy(update={"instance": "", "endpoints": []})
             self.call(peer.name, partial(peer.core.add_known_host, identity, [other.endpoint]))
 
+    def become_guests(self) -> None:
+        """Let the machines know each other only from gossip, so that they close the links they don't need."""
+        for peer in self.peers.values():
+            for contact in peer.core.peers.contacts.values():
+                contact.persistent = False
+                contact.seeds.clear()
+
     def call(self, name: str, method: Callable[[float], list]) -> None:
         """Call a method of a machine's core with the current time, and execute the returned effects."""
         peer = self.peers[name]

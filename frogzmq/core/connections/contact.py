@@ -197,7 +197,7 @@ class Contact:
     """Throughput while saturated, by address."""
     next_attempt_at: float = math.inf  # when to dial the next address, even if attempts are still pending
     deadline: float = math.inf  # when to redial, or in state LOST when to declare the peer failed
-    idle: bool = False  # no job needs the peer, so it is not pinged and gossip decides whether it is alive
+    idle: bool = False  # no job needs the peer, so it is rarely pinged and gossip decides if it is alive
     relaying: bool = False  # only relayed connections need the peer; it is monitored as if a job did
     relayed_at: float = -math.inf  # time of the last relayed traffic
     rehello_pending: bool = False

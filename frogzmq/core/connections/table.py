@@ -60,6 +60,7 @@ MISMATCH_RETENTION_S = 60.0
 # Gossip probes arrive every few seconds. If no other machine sends anything for this long, this one may have
 # been offline.
 ISOLATED_AFTER_S = 6.0
+IDLE_PING_INTERVAL_S = 60.0  # NAT routers and firewalls drop a connection after a few quiet minutes
 
 
 class PeerTable:
@@ -204,7 +205,7 @@ class PeerTable:
         self._changed.append(seed)
 
     def redial_seeds(self, now: float) -> list[Effect]:
-        """Redial the configured addresses whose peers have been released or lost."""
+        """Redial the configured addresses whose peers have been removed from the table."""
         for seed in self._seeds.values():
             contact = self.contacts.get(seed.peer) if seed.peer is not None else None
             gone = contact is None or (contact.state == State.DOWN and not contact.is_configured)
@@ -249,7 +250,7 @@ class PeerTable:
             self._remove(contact)
 
     def release(self, peer: PeerId) -> list[Effect]:
-        """Disconnect from ``peer`` for now, even if it has a configured address. See ``redial_seeds``."""
+        """Disconnect from a peer that is not configured, and forget it. Gossip knows how to reach it."""
         contact = self.contacts.get(peer)
         if contact is not None:
             self._remove(contact)
@@ -280,7 +281,6 @@ class PeerTable:
         for contact in [self.contacts[peer] for peer in peers if self.is_up(peer)]:
             if contact.idle:
                 self._ping(contact, now)
-                contact.ping_at = math.inf
         return self._take_effects()
 
     def set_route_lookup(self, route: Callable[[str], Route]) -> None:
@@ -1059,11 +1059,11 @@ class PeerTable:
         if contact.relaying and now > contact.relayed_at + RELAY_IDLE_S:
             contact.relaying = False
             self._make_idle(contact, now)
-        if contact.idle:  # one Ping measures the RTT; SWIM monitors liveness
+        if contact.idle:  # SWIM monitors the peer, but not every link to it
             if now >= self._search.due(contact):
                 self._search.tick(contact, now)
             self._ping(contact, now)
-            contact.ping_at = math.inf
+            contact.reply_by = min(contact.reply_by, now + settings.silent_dead_after_s)
             return
         silent_s = now - contact.last_seen
         if now >= contact.last_seen + settings.silent_dead_after_s:
@@ -1090,5 +1090,5 @@ class PeerTable:
         while len(contact.pings) >= MAX_PINGS:
             del contact.pings[next(iter(contact.pings))]
         contact.pings[self._nonce] = now
-        contact.ping_at = now + self.settings.ping_interval_s
+        contact.ping_at = now + (IDLE_PING_INTERVAL_S if contact.idle else self.settings.ping_interval_s)
         self._dialer.out.append(SendOnLink(contact.endpoint, Ping(nonce=self._nonce, sent=now)))

@@ -205,17 +205,17 @@ class Swim:
 
 
 # ----------------------------------------------------------------------------------------------------
-# Membership in a real peer. SWIM's messages use the peer table's links, and only a few links are kept open.
+# Membership in a real peer. SWIM's messages use the peer table's links.
 #
-# Members that monitor each other (eight per member, see ``members``) have a link even if no job needs one.
-# Such links are *idle*: the peer table does not ping them, and SWIM decides whether the other end is alive. A
-# message to any other member opens a temporary link. A link that neither side needs is closed by agreement,
-# so that neither side mistakes it for a failure. Only ``core.connections.table`` decides whether the machines
-# of a job are alive, and it reports its verdicts here.
+# Known hosts, configured addresses and members that monitor each other (eight per member, see ``members``)
+# have a link even if no job needs one. Such links are *idle*: the peer table rarely pings them, and SWIM
+# decides whether the other end is alive. A message to any other member opens a temporary link. A link that
+# neither side needs is closed by agreement, so that neither side mistakes it for a failure. Only
+# ``core.connections.table`` decides whether the machines of a job are alive, and it reports its verdicts
+# here.
 
 SWEEP_INTERVAL_S = 10.0  # interval between checks for unneeded links
 LINGER_S = 30.0  # a link stays open at least this long, in case it is needed again
-SMALL_CLUSTER_SIZE = 5  # below this size, configured addresses are redialed and their links are kept
 MAX_QUEUED_MESSAGES = 8  # per member, while its link is being established
 QUEUE_TIMEOUT_S = 5.0  # queued messages are dropped after this long
 
@@ -344,8 +344,7 @@ class Membership:
             if self.members.is_gone(notice.peer) and notice.peer not in self.job_peers:
                 self._dispatch(self.peers.mark_failed(notice.peer, notice.reason, now), now, out)
             self.on_departed(notice.peer, now, out)
-            if self.members.live_count < SMALL_CLUSTER_SIZE:
-                self._dispatch(self.peers.redial_seeds(now), now, out)
+            self._dispatch(self.peers.redial_seeds(now), now, out)
 
     # ---------------------------------------------------- opening and closing links
     def keep_links(self, limit: int, now: float, out: list[Effect]) -> None:
@@ -379,7 +378,7 @@ class Membership:
     def _is_link_unneeded(self, peer: PeerId) -> bool:
         if peer in self.job_peers or peer in self.members.monitored or self.peers.is_relaying(peer):
             return False
-        return self.members.live_count >= SMALL_CLUSTER_SIZE or not self.peers.is_configured(peer)
+        return not self.peers.is_configured(peer)
 
     def _on_close_link(self, peer: PeerId, event: Received | LinkReceived, out: list[Effect]) -> None:
         if self._is_link_unneeded(peer):

@@ -24,7 +24,7 @@ def test_two_short_days(seed: int) -> None:
 
 
 @pytest.mark.table("simulations")
-def test_short_day_on_ten_machines_without_a_full_mesh() -> None:
+def test_short_day_on_ten_machines_that_do_not_all_monitor_each_other() -> None:
     simulation = make_simulation(7)
     simulation.run(days=1, jobs_per_day=8)
     assert simulation.stats["formed"] >= 5

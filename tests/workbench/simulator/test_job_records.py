@@ -58,6 +58,7 @@ def test_job_can_be_rerun_after_any_idle_period(gap_s: float) -> None:
 @pytest.mark.parametrize("down_s", [0.5, 30])
 def test_machine_that_restarts_with_its_clock_set_back_can_join_immediately(down_s: float) -> None:
     cluster = PairedCluster(10)
+    cluster.become_guests()
     cluster.world.advance(60)
     processes = start_job(cluster, "train", "AB")
     before = record(cluster, "A", "train", "A").version
@@ -138,6 +139,7 @@ def test_records_of_a_running_job_do_not_expire() -> None:
 @pytest.mark.parametrize("power_cut", [False, True])
 def test_crash_frees_the_job_name_on_machines_without_a_direct_connection(power_cut: bool) -> None:
     cluster = PairedCluster(10)
+    cluster.become_guests()
     cluster.world.advance(60)
     assert not cluster.peers["B"].core.peers.is_up(cluster.peers["A"].id)
     start_job(cluster, "train", "ADF")

@@ -61,7 +61,9 @@ class SeededCluster(Cluster):
 
 
 def connection_counts(cluster: Cluster) -> dict[str, int]:
-    return {peer.name: len(peer.dialed) for peer in cluster.peers.values() if peer.alive}
+    """Count the connections of each peer, except those with A, whose address is configured."""
+    peers = [peer for peer in cluster.peers.values() if peer.alive and peer.name != "A"]
+    return {peer.name: len(peer.dialed.keys() - {"tcp://A:1"}) for peer in peers}
 
 
 @pytest.mark.soak
@@ -135,6 +137,15 @@ def test_peer_without_a_reachable_address_is_a_full_member() -> None:
     cluster.world.run(lambda: cluster.live_counts() == {10}, 60.0)
 
 
+def test_configured_address_keeps_its_link_in_a_large_cluster() -> None:
+    cluster = SeededCluster([0] * 12)
+    cluster.checks = False  # for speed
+    cluster.world.advance(60.0)
+    first, *others = cluster.peers.values()
+    assert all(peer.core.peers.is_up(first.id) for peer in others)
+    assert min(connection_counts(cluster).values()) < 8
+
+
 def test_isolated_peer_redials_its_seed_addresses() -> None:
     cluster = SeededCluster([0] * 12)
     cluster.world.run(lambda: cluster.live_counts() == {12}, 10.0)
@@ -176,6 +187,7 @@ def test_failed_peers_are_redialed_rarely(silent: bool) -> None:
             for other in "AB":
                 cluster.network.partition(name, other)
         cluster.peers[name].kill()
+    cluster.world.run(lambda: cluster.live_counts() == {2}, 120.0)
     start = cluster.world.now
     cluster.world.advance(300.0)
     assert cluster.live_counts() == {2}

@@ -39,6 +39,7 @@ def requesters(member: Process) -> set[str]:
 @pytest.mark.integration
 def test_every_member_is_reached_without_a_full_mesh_and_no_state_remains() -> None:
     cluster = PairedCluster(14)
+    cluster.become_guests()
     cluster.world.advance(150)
     idle_sizes = cluster.table_sizes("A")
     members = cluster.launch(JOB, list(cluster.peers)[1:], member=True)
