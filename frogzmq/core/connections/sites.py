@@ -168,10 +168,14 @@ class SiteFinder:
         self.distances[probe.peer].record(elapsed_s, now)
 
     def _refresh_paths(self, now: float) -> dict[PeerId, Distance]:
-        """Forget the distances of paths that are gone, and return those that can be measured now."""
+        """Return the distances that can be measured now.
+
+        A distance outlives its link, so that reconnecting does not repeat the probes.
+        """
         me = self._peers.me
         contacts = self._peers.contacts
-        self.distances = {peer: distance for peer, distance in self.distances.items() if peer in contacts}
+        if len(self.distances) > self._peers.settings.max_peers:
+            self.distances = {peer: distance for peer, distance in self.distances.items() if peer in contacts}
         reachable = self._peers.reachable()
         if me.site or len(reachable) < 2:  # Sites make no difference to two machines.
             return {}
