@@ -267,6 +267,12 @@ class Contact:
         """Whether the peer is reached over loopback, so that it does not depend on the network."""
         return bool(self.who.netns and self.who.netns == me.netns and self.who.local_endpoint)
 
+    def is_detour(self, endpoint: str) -> bool:
+        """Whether ``endpoint`` leads through a relay. A tunneled peer's own connection usually does."""
+        if route_type_of(endpoint) == "called":
+            return any(is_loopback(host_of(address)) for address in self.seeds)
+        return route_type_of(endpoint) == "relayed"
+
     def candidates(self, me: Identity) -> list[tuple[str, str]]:
         """Return ``(address, key)`` pairs to dial, best first. An empty key means no encryption."""
         if self.is_on_machine_of(me):

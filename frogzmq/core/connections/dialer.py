@@ -270,7 +270,7 @@ class PathSearch:
         """Return when ``tick`` must next be called for ``contact``."""
         if not contact.trials:
             # Speed does not matter without a job, but a relay may go offline.
-            is_sufficient = contact.idle and route_type_of(contact.endpoint) != "relayed"
+            is_sufficient = contact.idle and not contact.is_detour(contact.endpoint)
             return math.inf if is_sufficient else contact.search_at
         pending = [
             trial for trial in contact.trials.values() if trial.switch_reason or trial.pongs < TRIAL_PONGS
@@ -314,7 +314,7 @@ class PathSearch:
         address = address_of(endpoint)
         measured = contact.bandwidths[address].rate if address in contact.bandwidths else 0.0
         route = self._dialer.route(endpoint)
-        return NetworkPath(host_of(address), route, rtt_s, measured, route_type_of(address) == "relayed")
+        return NetworkPath(host_of(address), route, rtt_s, measured, contact.is_detour(address))
 
     def tick(self, contact: Contact, now: float) -> None:
         """Start a search if one is due, or send the pings and enforce the timeouts of the running search."""
