@@ -198,7 +198,7 @@ def _listing(machine: NamedMachine) -> dict[str, Any]:
     host = machine.host
     if host is None or host.forgotten:
         host = KnownHost.model_construct(key=machine.key, how=status.authorized_by or "not authenticated")
-    state = "unknown" if status.endpoint is None else status.state
+    state = status.state
     if host.blocked:
         state = "revoked" if host.revoked else "denied"
     reason = status.reason if status.other_protocol is None else other_protocol_text(status.other_protocol)

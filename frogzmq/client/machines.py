@@ -36,6 +36,7 @@ class NamedMachine:
 
     @property
     def connected(self) -> bool:
+        """Whether the machine is up. ``peers``, ``jobs``, ``run`` and the workers all go by this."""
         return self.status.has_open_link or self.status.state == "alive"
 
     @property
@@ -70,9 +71,7 @@ def list_machines(directory: Path, snapshot: PeerSnapshot | None) -> list[NamedM
     }
     if snapshot is not None:
         me = MachineStatus(peer=snapshot.me.peer, name=snapshot.me.name, key=snapshot.me.key)
-        for status in (*snapshot.gossiped, *snapshot.links, me):
-            if not status.peer:
-                continue
+        for status in (*snapshot.machines(), me):
             machine = machines.setdefault(status.peer, NamedMachine(status.peer, ""))
             machine.other_names.append(machine.name)
             machine.name = status.name or machine.name

@@ -39,6 +39,7 @@ class MachineStatus(ReportModel):
     authorized_by: str = ""  # a ``Source``, or empty
     state: str = "unknown"  # a link's ``State``, or a state in gossip, such as "alive"
     reason: str = ""  # why it is in that state
+    configured: bool = False  # whether the peer keeps a link to it, and redials it for as long as that fails
     other_protocol: int | None = None  # None unless its protocol version is known to differ
     version: str = ""
     python: str = ""
@@ -146,6 +147,18 @@ class PeerSnapshot(ReportModel):
     def discovery_left_s(self) -> float:
         """How much longer a peer that has just started may need to hear from the other machines."""
         return max(DISCOVERY_S - self.uptime_s, 0.0) if self.links else 0.0
+
+    def machines(self) -> list[MachineStatus]:
+        """Return the current status of each machine, from its link or else from gossip.
+
+        A failed link that nobody redials says nothing about a machine that other members reach.
+        """
+        statuses = {status.peer: status for status in self.gossiped}
+        alive = {status.peer for status in self.gossiped if status.state == "alive"}
+        for link in self.links:
+            if link.has_open_link or link.configured or link.peer not in alive:
+                statuses[link.peer] = link
+        return [status for status in statuses.values() if status.peer]
 
     def link_to(self, peer: str) -> MachineStatus | None:
         return next((link for link in self.links if link.peer == peer), None)

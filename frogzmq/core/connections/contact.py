@@ -330,6 +330,7 @@ class Contact:
             "version": self.who.version,
             "python": self.who.python,
             "state": str(self.state),
+            "configured": self.is_configured,
             "epoch": self.epoch,
             "endpoint": address_of(self.endpoint or next(iter(self.attempts), "")),
             "way": route_type_of(self.endpoint),

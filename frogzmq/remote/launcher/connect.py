@@ -20,8 +20,6 @@ from frogzmq.remote.launcher.tunnels import restore_tunnels
 from frogzmq.ssh.logins import read_logins
 from frogzmq.wire.reports import printable
 
-_ANSWERING_STATES = ("up", "alive")  # of a link, and in gossip
-
 
 @contextmanager
 def open_cluster(runtime: Path | None, *, persistent: bool = False, needed: str = "") -> Iterator[Cluster]:
@@ -76,6 +74,6 @@ def _is_addressable(machine: NamedMachine) -> bool:
 
 
 def _as_machine(machine: NamedMachine, own_key: str) -> Machine:
-    is_connected = machine.is_local or machine.status.state in _ANSWERING_STATES
+    is_connected = machine.is_local or machine.connected
     key = own_key if machine.is_local else machine.key
     return Machine(key, printable(machine.name), machine.is_local, is_connected, bool(machine.mismatch))
