@@ -30,7 +30,7 @@ from frogzmq.core.gossip.members import (
 )
 from frogzmq.core.gossip.runtime import MemberDeparted, MemberJoined, MemberSuspected, Runtime
 from frogzmq.types import PeerId
-from frogzmq.wire.limits import MEMBER_REASON_CHARS, REQUESTED_IDENTITIES
+from frogzmq.wire.limits import MEMBER_REASON_CHARS, REQUESTED_IDENTITIES, WORST_HEALTH_SCORE
 from frogzmq.wire.messages.base import Identity
 from frogzmq.wire.messages.membership import AskCards, Card, MemberUpdate, News
 
@@ -65,6 +65,7 @@ class Suspicion:
     shortest_s: float
     longest_s: float
     needed: int  # confirmations that give the shortest timeout; 0 if no other member can confirm
+    is_doubtful: bool = False  # it began when this peer had the worst health score
     accusers: dict[PeerId, str] = field(default_factory=dict)  # members that suspect it, with their reasons
 
     def confirm(self, reporter: PeerId, reason: str) -> bool:
@@ -286,7 +287,8 @@ class Dissemination:
         shortest = self.runtime.timing.min_suspicion_s
         needed = max(0, min(CONFIRMATIONS, self.members.live_count - 3))
         longest = shortest * self.runtime.timing.max_suspicion_factor
-        suspicion = self.suspects[peer] = Suspicion(incarnation, now, shortest, longest, needed)
+        is_doubtful = self.runtime.health_score == WORST_HEALTH_SCORE
+        suspicion = self.suspects[peer] = Suspicion(incarnation, now, shortest, longest, needed, is_doubtful)
         suspicion.confirm(reporter, reason)
         self.runtime.call_at(suspicion.deadline, self._on_suspicion_timeout, peer)
 
@@ -295,7 +297,10 @@ class Dissemination:
         if suspicion is None or now < suspicion.deadline:
             return
         reason = next((text for text in suspicion.accusers.values() if text), "")
-        self.apply((peer, suspicion.incarnation, DEAD, self.me, reason), self.me, now)
+        # A peer that may have been cut off itself must not get the others declared dead when it returns. They
+        # learn of a real failure by anti-entropy, as a suspicion that the member can refute.
+        is_certain = len(suspicion.accusers) > 1 and not suspicion.is_doubtful
+        self.apply((peer, suspicion.incarnation, DEAD, self.me, reason), self.me, now, spread=is_certain)
 
     def _mark_gone(self, update: MemberUpdate, now: float) -> None:
         peer, incarnation, status, reporter, cause = update

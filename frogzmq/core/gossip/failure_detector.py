@@ -20,7 +20,7 @@ from frogzmq.core.gossip.dissemination import Dissemination
 from frogzmq.core.gossip.members import SUSPECT
 from frogzmq.core.gossip.runtime import Runtime, timing_for
 from frogzmq.types import PeerId
-from frogzmq.wire.limits import COORDINATE_S
+from frogzmq.wire.limits import COORDINATE_S, WORST_HEALTH_SCORE
 from frogzmq.wire.messages.membership import (
     Alive,
     Coordinates,
@@ -244,8 +244,19 @@ class FailureDetector:
             self.runtime.adjust_health(probe.helpers - len(probe.nacks) if probe.helpers else 1)
             self.dissemination.accuse(peer, "no response", now, probe.nacks)
             self.probe(peer, now)  # keep probing until it answers or the suspicion times out
+            if self.runtime.health_score == WORST_HEALTH_SCORE and not probe.nacks:
+                self._probe_everyone(now)
             return
         probe.timer = self.runtime.call_at(now + wait, self._on_probe_timeout, probe)
+
+    def _probe_everyone(self, now: float) -> None:
+        """Find out who is left after a power cut or a partition.
+
+        Their monitors are gone too, so this peer would otherwise discover the failed members one by one.
+        """
+        for peer in self.members:
+            if peer != self.members.me and peer not in self.pending and self.members.has_identity(peer):
+                self.probe(peer, now)
 
     # ---------------------------------------------------- receiving probes and acks
     def on_probe(self, source: PeerId, message: Probe, now: float) -> None:

@@ -66,7 +66,9 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
         me = self.members.me
         live_count = self.members.live_count
         health_score = self.runtime.health_score
-        if 2 * live_count <= message.living or health_score >= message.doubt + HEALTH_MARGIN:
+        was_isolated = 2 * live_count <= message.living or health_score >= message.doubt + HEALTH_MARGIN
+        # An unhealthy sender may be on this side, and merely slower to notice the failures.
+        if was_isolated and message.doubt < HEALTH_MARGIN:
             self._defers_until = now + 10 * self.runtime.timing.settle_s
         if now < self._defers_until:
             for update in message.rows:
