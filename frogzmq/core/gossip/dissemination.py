@@ -39,9 +39,8 @@ RETRANSMIT_FACTOR = 4.0  # the number of sends per update is this factor * log10
 PIGGYBACK_COUNT = 6  # updates piggybacked on a probe or an ack
 PUSH_BATCH_SIZE = 128  # updates in one ``News`` message
 CONFIRMATIONS = 3  # independent confirmations that minimize the suspicion timeout (Lifeguard's K)
-MAX_IDENTITY_REQUESTS = (
-    12  # a member whose identity is still unknown after this many requests is declared dead
-)
+IDENTITY_TIMEOUT_S = 60.0  # a member whose identity is still unknown after this long is suspected
+IDENTITY_BACKOFF = 0.25  # the delay before the next request, as a fraction of the time waited so far
 MAX_INCARNATION = (1 << 63) - 1
 _UNSAFE_CHARS = re.compile(r"[^ !#-\[\]-~]")
 
@@ -92,6 +91,15 @@ class PendingUpdate:
     update: MemberUpdate
     source: PeerId  # the member that it came from, to which it is not sent back
     times_sent: int = 0
+
+
+@dataclass(slots=True)
+class IdentityRequest:
+    """The search for the identity of a live member."""
+
+    source: PeerId  # the member to ask next
+    since: float
+    due: float
 
 
 def _key(update: MemberUpdate) -> tuple[PeerId, PeerId | None]:
@@ -147,8 +155,7 @@ class Dissemination:
         self.me = members.me
         self.updates = UpdateQueue()
         self.suspects: dict[PeerId, Suspicion] = {}
-        # Live members without a known identity, mapped to (member to ask next, requests sent).
-        self.unidentified: dict[PeerId, tuple[PeerId, int]] = {}
+        self.unidentified: dict[PeerId, IdentityRequest] = {}
         self.leaving = False
         self._flush_at = -1.0
         self._flushing = self._requesting_identities = False
@@ -368,7 +375,7 @@ class Dissemination:
                 self.runtime.send(source, Card(incarnation=member.incarnation, who=member.who))
 
     def _request_identity(self, peer: PeerId, source: PeerId, now: float) -> None:
-        self.unidentified[peer] = (source, 0)
+        self.unidentified[peer] = IdentityRequest(source, since=now, due=now)
         if not self._requesting_identities:
             self._requesting_identities = True
             self.runtime.call_at(now, self._send_identity_requests)
@@ -380,12 +387,12 @@ class Dissemination:
             return
         members = self.members
         batches = dict[PeerId, list[PeerId]]()
-        for peer, (source, tries) in list(self.unidentified.items()):
-            if tries >= MAX_IDENTITY_REQUESTS:
-                incarnation = members.records[peer].incarnation
-                self.apply((peer, incarnation, DEAD, self.me, "no member knows its identity"), self.me, now)
-            elif len(batches.setdefault(source, [])) < REQUESTED_IDENTITIES:
-                batches[source].append(peer)
+        for peer, request in list(self.unidentified.items()):
+            if now > request.since + IDENTITY_TIMEOUT_S:  # It cannot be probed, so gossip must ask it.
+                update = (peer, members.records[peer].incarnation, SUSPECT, self.me, "unknown identity")
+                self.apply(update, self.me, now)
+            elif now >= request.due and len(batches.setdefault(request.source, [])) < REQUESTED_IDENTITIES:
+                batches[request.source].append(peer)
         others = [other for other in members.monitored if members.has_identity(other)]
         # If most monitored members are unidentified too, as when they have just started, ask any member.
         if 2 * len(others) < len(members.monitored):
@@ -394,5 +401,7 @@ class Dissemination:
             self.runtime.send(source, AskCards(peers=peers))
             next_source = self.runtime.rng.choice(others) if others else source
             for peer in peers:
-                self.unidentified[peer] = (next_source, self.unidentified[peer][1] + 1)
+                request = self.unidentified[peer]
+                request.source = next_source
+                request.due = now + IDENTITY_BACKOFF * (now - request.since)
         self.runtime.call_at(now + 2 * self.runtime.timing.ack_timeout_s, self._send_identity_requests)
