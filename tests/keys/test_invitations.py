@@ -11,7 +11,7 @@ from support.commands import frogzmq
 
 from frogzmq.errors import ConfigError
 from frogzmq.keys import enrollment_directory
-from frogzmq.keys.enrollment import enrollment_request
+from frogzmq.keys.enrollment import _parse_hosts, enrollment_request
 from frogzmq.keys.enrollment_directory import EnrollmentDirectory
 from frogzmq.keys.invitations import (
     Invitation,
@@ -22,6 +22,7 @@ from frogzmq.keys.invitations import (
 )
 from frogzmq.keys.keys import load_or_create, make_token, write_token
 from frogzmq.platform import files
+from frogzmq.wire.limits import ENROLLMENT_ADDRESSES
 
 VALID = make_invitation(4e9)
 HOSTS = {"FROGZMQ_ENROLL_HOSTS": "trainers"}
@@ -156,3 +157,10 @@ def test_directory_that_cannot_be_created_is_refused_with_the_remedy(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"Cannot leave this machine's address .* Set FROGZMQ_ENROLL_DIR"):
         enrollment_directory.prepare_directory(tmp_path / "file" / "addresses")
+
+
+def test_number_of_enrollment_hosts_is_limited():
+    hosts = [f"host{number}" for number in range(ENROLLMENT_ADDRESSES + 1)]
+    assert len(_parse_hosts(",".join(hosts[1:]))) == ENROLLMENT_ADDRESSES
+    with pytest.raises(ConfigError, match="at most"):
+        _parse_hosts(",".join(hosts))
