@@ -10,8 +10,10 @@ from support import store_network
 from support.cluster_life import FORM_TIMEOUT_S, PairedCluster, formed
 from support.peernet import identity
 
+from frogzmq.client.store import _Search
 from frogzmq.core import events
 from frogzmq.core.connections import dialer
+from frogzmq.core.connections.authorization import Authorization, Grantor, Source
 from frogzmq.core.connections.contact import RELAY_SCHEME, Contact, State
 from frogzmq.core.connections.enrollment import Candidates
 from frogzmq.core.connections.routes import Route
@@ -295,6 +297,13 @@ def test_addresses_for_enrollment_are_bounded(count):
     assert len(candidates.due(0.0, lambda peer: False)) == limits.HOSTS
 
 
+@around(limits.HOSTS)
+def test_withdrawn_machines_are_bounded(count):
+    authorization = Authorization()
+    authorization.replace(Grantor(Source.KNOWN_HOST), {}, [f"{number:016x}" for number in range(count)])
+    assert len(authorization.withdrawn) == limits.HOSTS
+
+
 @around(MAX_REJECTED_PEERS)
 def test_rejections_are_counted_for_a_bounded_number_of_machines(count):
     counters = Counters()
@@ -386,3 +395,9 @@ def test_source_names_a_bounded_number_of_other_receivers(count):
         exchange.messages[ContentQuery](who.peer, query, 0.0, out)
     *_, last = (effect.message for effect in out if isinstance(effect, Send))
     assert len(last.receivers) == limits.OTHER_RECEIVERS
+
+
+@around(limits.FETCH_SOURCES)
+def test_process_names_a_bounded_number_of_sources(count):
+    search = _Search(store_network.CONTENT, [who.peer for who in machines(count)], 60.0, None, urgent=False)
+    assert len(search.hints) == limits.FETCH_SOURCES
