@@ -30,7 +30,7 @@ from frogzmq.types import ConnId
 from frogzmq.wire import limits
 from frogzmq.wire.messages.connections import Welcome
 from frogzmq.wire.messages.jobs import JobJoin, JobRecordMessage
-from frogzmq.wire.messages.membership import AskCards, News, ProbeFor, Share, TableId
+from frogzmq.wire.messages.membership import AskCards, News, Probe, ProbeFor, Share, TableId
 from frogzmq.wire.messages.pairing import HostRecord
 from frogzmq.wire.messages.store import Availability, ContentQuery, HoldingsRecord
 
@@ -118,6 +118,15 @@ def test_a_few_members_are_asked_for_an_indirect_probe(bystanders):
     swim.detector.probe(machines(1)[0].peer, 0.0)
     requests = sent(swim, ProbeFor, 2 * LAN.ack_timeout_s)
     assert len(requests) == min(bystanders, failure_detector.INDIRECT_PROBES)
+
+
+@around(failure_detector.MAX_PROBED_AT_ONCE)
+def test_peer_that_is_cut_off_probes_every_member_unless_the_cluster_is_large(count):
+    swim = swim_with(count - 1)
+    swim.runtime.health_score = limits.WORST_HEALTH_SCORE
+    swim.detector.probe(machines(1)[0].peer, 0.0)
+    probed = {peer for peer, _ in sent(swim, Probe, 12.0)}
+    assert (len(probed) == count - 1) == (count <= failure_detector.MAX_PROBED_AT_ONCE)
 
 
 @around(dissemination.PUSH_BATCH_SIZE)

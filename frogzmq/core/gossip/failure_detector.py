@@ -78,6 +78,7 @@ def _clamp(seconds: float) -> float:
 INDIRECT_PROBES = 3  # members that are asked to probe an unresponsive member (SWIM's k)
 SUSPEND_THRESHOLD_S = 1.0  # a timer this late means that this process itself was suspended
 MAX_RELAYED = 256  # concurrent probes on behalf of other members; further requests are ignored
+MAX_PROBED_AT_ONCE = 128  # in a larger cluster, probing every member would delay recovery from a split
 MAX_COORDINATES = 1 << 14  # members whose coordinates are learned from others
 LATE_ACK_FACTOR = 1.5  # for distant members: the next timeout is this multiple of a late ack's delay
 EARLY_PROBE_FRACTION = 0.8
@@ -244,7 +245,8 @@ class FailureDetector:
             self.runtime.adjust_health(probe.helpers - len(probe.nacks) if probe.helpers else 1)
             self.dissemination.accuse(peer, "no response", now, probe.nacks)
             self.probe(peer, now)  # keep probing until it answers or the suspicion times out
-            if self.runtime.health_score == WORST_HEALTH_SCORE and not probe.nacks:
+            is_cut_off = self.runtime.health_score == WORST_HEALTH_SCORE and not probe.nacks
+            if is_cut_off and self.members.live_count <= MAX_PROBED_AT_ONCE:
                 self._probe_everyone(now)
             return
         probe.timer = self.runtime.call_at(now + wait, self._on_probe_timeout, probe)
