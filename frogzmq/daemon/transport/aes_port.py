@@ -176,8 +176,9 @@ class AesPort:
         sender.recent.pop(number, None)
 
     def snapshot(self) -> dict[str, int]:
-        """Return the port's counters for ``peek``."""
-        return {"garbage": self.num_invalid, "unvouched": self.num_unauthorized}
+        """Return the port's counters for ``peek``. Its JSON keeps the keys of buffers that 0.12 had."""
+        counters = {"garbage": self.num_invalid, "unvouched": self.num_unauthorized}
+        return {"vouches": 0, "early": 0, "early_bytes": 0, **counters}
 
 
 def _decode(chunk: AesChunk) -> memoryview | SparseChunk:

@@ -81,7 +81,7 @@ def test_replayed_chunk_is_delivered_once(clear: bool) -> None:
             receiver.send(0, PLAINTEXT if clear else ENCRYPTED, peer)
     assert receiver.delivered == [(ONE, CHUNK, PAYLOAD), (TWO, CHUNK, PAYLOAD)]
     assert receiver.authenticated == [not clear] * 2
-    assert receiver.port.snapshot() == {"garbage": 0, "unvouched": 4}
+    assert (receiver.port.num_invalid, receiver.port.num_unauthorized) == (0, 4)
 
 
 def test_chunks_may_overtake_each_other_but_none_can_be_replayed_later() -> None:
@@ -167,7 +167,7 @@ def test_plaintext_chunks_are_rejected_unless_enabled() -> None:
     receiver = Receiver(clear=False)
     receiver.send(0, PLAINTEXT)
     assert receiver.delivered == []
-    assert receiver.port.snapshot() == {"garbage": 1, "unvouched": 0}
+    assert (receiver.port.num_invalid, receiver.port.num_unauthorized) == (1, 0)
 
 
 def test_messages_other_than_chunks_are_counted_as_garbage() -> None:
