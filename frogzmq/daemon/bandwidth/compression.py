@@ -61,14 +61,15 @@ class FastLinkPolicy:
     backward pass, so compression would only take time from training.
 
     Samples are weighted by the bytes sent. Pauses between transfers therefore count for nothing, and the
-    next job starts with the decision of the previous one.
+    next job starts with the decision of the previous one. ``cores`` is the number that the peer may use.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cores: int) -> None:
         self.compresses = False
+        self._cores = cores
         self._clocks = CpuClocks(0.0, 0.0, 0.0)
         # Exponentially decaying sums
-        self._bytes = self._idle_core_bytes = 0.0
+        self._bytes = self._busy_idle_s = 0.0
         self._busy_bytes = self._busy_s = 0.0
 
     def start(self, clocks: CpuClocks) -> None:
@@ -81,19 +82,21 @@ class FastLinkPolicy:
         elapsed_s = clocks.wall_s - previous.wall_s
         if sent_bytes < MIN_SAMPLE_BYTES or elapsed_s <= 0:
             return
+        # Idle time counts only while the link is busy, so all work is assumed to fall into that time.
         # Compression may run in the event loop, so other idle cores do not help if that thread is busy.
-        idle_s = min(clocks.idle_s - previous.idle_s, elapsed_s - (clocks.loop_s - previous.loop_s))
+        busy_s = max(busy_s, 0.0)
+        pause_s = max(elapsed_s - busy_s, 0.0)
+        cores_idle_s = clocks.idle_s - previous.idle_s - self._cores * pause_s
+        idle_s = min(cores_idle_s, elapsed_s - pause_s - (clocks.loop_s - previous.loop_s))
         decay = math.exp(-sent_bytes / HISTORY_BYTES)
         self._bytes = self._bytes * decay + sent_bytes
-        self._idle_core_bytes = self._idle_core_bytes * decay + sent_bytes * max(idle_s, 0.0) / elapsed_s
+        self._busy_idle_s = self._busy_idle_s * decay + max(idle_s, 0.0)
         self._busy_bytes = self._busy_bytes * decay + (sent_bytes if busy_s > 0 else 0)
-        self._busy_s = self._busy_s * decay + max(busy_s, 0.0)
+        self._busy_s = self._busy_s * decay + busy_s
         has_backlog = self._busy_bytes >= self._bytes / 2
         bytes_per_s = self._busy_bytes / self._busy_s if has_backlog else math.inf
         needed_cores = MIN_IDLE_CORES + (0.0 if self.compresses else bytes_per_s * CPU_S_PER_BYTE)
-        self.compresses = (
-            8 * bytes_per_s < MAX_LINK_BPS and self._idle_core_bytes / self._bytes >= needed_cores
-        )
+        self.compresses = 8 * bytes_per_s < MAX_LINK_BPS and self._busy_idle_s >= needed_cores * self._busy_s
 
 
 def _width(name: str) -> int:

@@ -23,7 +23,7 @@ from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.chunk_sender import ChunkSender
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.daemon.workers import WorkerThreads
-from frogzmq.platform.processes import idle_cpu_s
+from frogzmq.platform.processes import idle_cpu_s, usable_cpu_count
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.blocks import Sparsifier
@@ -56,7 +56,7 @@ class PeerNetwork:
         self.uplink = transport.scheduler.uplink
         self.sender = ChunkSender(driver, transport, self._should_compress)
         self.receiver = ChunkReceiver(driver)
-        self.fast_link = FastLinkPolicy()
+        self.fast_link = FastLinkPolicy(usable_cpu_count())
         self.on_up: Callable[[Identity, str], None] = lambda identity, endpoint: None
         self.on_link_change: list[Callable[[events.PeerUp | events.PeerDown], None]] = []
         self.rejected = transport.frames.rejected

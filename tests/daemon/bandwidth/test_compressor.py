@@ -119,7 +119,7 @@ class Machine:
     """Feeds a policy in virtual time. Compression takes ``cost`` cores while it is on."""
 
     def __init__(self, cost: float = 0.15) -> None:
-        self.policy = FastLinkPolicy()
+        self.policy = FastLinkPolicy(cores=8)
         self.clocks = CpuClocks(0.0, 0.0, 0.0)
         self.cost = cost
 
@@ -147,6 +147,8 @@ class Machine:
         pytest.param({"bps": 1e9, "idle": 0.2}, False, id="training needs the core"),
         pytest.param({"bps": 2e9, "idle": 7.0, "loop": 0.9}, False, id="the event loop is the limit"),
         pytest.param({"bps": 1e9, "idle": 7.0, "busy": 0.1}, False, id="bursts on a 10 Gbit/s link"),
+        pytest.param({"bps": 5e8, "idle": 7.0, "busy": 0.5, "loop": 0.1}, True, id="short, with spare cores"),
+        pytest.param({"bps": 5e8, "idle": 4.0, "busy": 0.5, "loop": 0.1}, False, id="idle only in between"),
         pytest.param({"bps": 1e9, "idle": 7.0, "busy": 0.0}, False, id="no backlog"),
     ],
 )
