@@ -2,21 +2,53 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import cycle
+
 import pytest
 import torch
+from support import teams
 from torch import nn
 
 from frogzmq.team.gradients import replica
 from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.member import TeamMember
 from frogzmq.team.state.shared import SharedState
 from frogzmq.tensors.conversion import as_bytes
 
 
-@pytest.mark.parametrize(("width", "quantized", "count"), [(64, False, 1), (640, False, 8), (640, True, 1)])
+@pytest.mark.parametrize(("width", "quantized", "count"), [(64, False, 1), (640, False, 4), (640, True, 1)])
 def test_small_model_has_several_buckets_unless_tiny_or_quantized(width, quantized, count) -> None:
     model = nn.Sequential(*(nn.Linear(width, width) for _ in range(8)))
     state = SharedState(model, {}, verify_frozen=False)
     assert len(replica.Replica(state, use_script_settings=False, quantized=quantized).buckets) == count
+
+
+def train_with_changing_uplink(is_slow_at_times, counts_path):
+    """Train in a member's process. If ``is_slow_at_times``, its uplink is slow in every third step."""
+    replica.MIN_BUCKET_BYTES, replica.SLOW_LINK_BUCKET_BYTES = 1 << 20, 64
+    uplinks = cycle([1e9, 20e6 if is_slow_at_times else 0.0, 1e9])
+    TeamMember.uplink = property(lambda member: next(uplinks))
+    refresh = replica.Replica.refresh
+
+    def count_buckets(self, **options):
+        refresh(self, **options)
+        with counts_path.open("a") as file:
+            print(len(self.buckets), file=file)
+
+    replica.Replica.refresh = count_buckets
+    return teams.train(teams.Script())
+
+
+@pytest.mark.integration
+def test_all_members_use_smaller_buckets_while_one_has_a_slow_uplink(members, tmp_path):
+    paths = [tmp_path / "slow.txt", tmp_path / "fast.txt"]
+    started = members.start(*(partial(train_with_changing_uplink, path == paths[0], path) for path in paths))
+    members.finish()
+    teams.check_training(*started)
+    slow, fast = ([int(count) for count in path.read_text().split()] for path in paths)
+    assert slow == fast
+    assert min(fast) == 1 < max(fast)
 
 
 def test_bucket_is_reused_only_when_nothing_refers_to_it() -> None:

@@ -102,7 +102,6 @@ class GradientExchange:
         estimate: float,
         excludes_non_finite: bool,
     ) -> None:
-        replica.refresh()
         self._replica = replica
         self._group = group
         self._encoding = encoding if group.size > 1 else Encoding()

@@ -394,6 +394,7 @@ class GradientLoop(TrainingLoop):
         if self._exchange is None:
             shares = [count(spans) for spans in steps.assigned]
             estimate = max(sum(shares), 1) * steps.weight_per_sample
+            self._replica.refresh(has_slow_link=steps.has_slow_link)
             self._exchange = GradientExchange(
                 self._replica,
                 steps.group,

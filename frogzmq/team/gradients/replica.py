@@ -22,7 +22,8 @@ from frogzmq.tensors.packing import copy_all, host_copies
 BUCKET_BYTES = 25 << 20  # as in DDP
 # A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.
 TARGET_BUCKETS = 8
-MIN_BUCKET_BYTES = 2 << 20
+MIN_BUCKET_BYTES = 4 << 20
+SLOW_LINK_BUCKET_BYTES = 2 << 20  # the minimum if that overlap saves more time than further operations cost
 PROBED_PARAMETERS = 8
 PROBED_VALUES = 8  # per parameter
 ACCUMULATION_ADVICE = (
@@ -44,8 +45,8 @@ class Replica:
     """
 
     def __init__(self, state: SharedState, use_script_settings: bool, *, quantized: bool = False) -> None:
-        # Quantized buckets are sent one by one after the backward pass, so small ones would add round trips.
-        self._min_bucket_bytes = BUCKET_BYTES if quantized else MIN_BUCKET_BYTES
+        self._is_quantized = quantized
+        self._max_bucket_bytes = 0
         self._state = state
         self._use_script_settings = use_script_settings
         self._model = model = state.model
@@ -91,17 +92,21 @@ class Replica:
         self.saved_buffers = {name: buffer.detach().clone() for name, buffer in self.buffers().items()}
 
     # -------------------------------------------------------------------------------------- gradients
-    def refresh(self) -> None:
-        """Rebuild the buckets if parameters were frozen or unfrozen."""
+    def refresh(self, *, has_slow_link: bool = False) -> None:
+        """Rebuild the buckets if parameters were frozen or unfrozen, or if another size suits the links."""
         trainable = [name for name, parameter in self.parameters.items() if parameter.requires_grad]
-        if trainable == self.trainable:
+        min_bytes = SLOW_LINK_BUCKET_BYTES if has_slow_link else MIN_BUCKET_BYTES
+        total_bytes = sum(self.parameters[name].nbytes for name in trainable)
+        # Quantized buckets are sent one by one after the backward pass, so small ones would add round trips.
+        wanted_bytes = BUCKET_BYTES if self._is_quantized else max(total_bytes // TARGET_BUCKETS, min_bytes)
+        max_bytes = min(wanted_bytes, BUCKET_BYTES)
+        if (trainable, max_bytes) == (self.trainable, self._max_bucket_bytes):
             return
         self.trainable = trainable
+        self._max_bucket_bytes = max_bytes
         self._used = set()
         self.buckets = []
         self.bucket_memory = BucketMemory()
-        total_bytes = sum(self.parameters[name].nbytes for name in trainable)
-        max_bytes = min(max(total_bytes // TARGET_BUCKETS, self._min_bucket_bytes), BUCKET_BYTES)
         open_buckets: dict[torch.dtype, tuple[list[str], int]] = {}
         for name in reversed(trainable):  # roughly the order in which the backward pass reaches them
             parameter = self.parameters[name]

@@ -25,6 +25,7 @@ from frogzmq.wire.team import StepReport
 # would each hold further copies of them.
 SEGMENT_BYTES = 4 << 20
 SEGMENTS_IN_FLIGHT = 4
+SLOW_UPLINK_BPS = 400e6  # Below this, a small model is divided into more buckets.
 
 
 class StepResult(TypedDict):
@@ -53,6 +54,7 @@ class ViewSteps:
     Attributes:
         assigned: Each rank's samples in the current step.
         weight_per_sample: The ratio in the last step, which estimates the next step's total weight.
+        has_slow_link: Whether any member reported a slow uplink in the last step.
     """
 
     def __init__(
@@ -70,6 +72,7 @@ class ViewSteps:
         self.payoff = Payoff(view, self.batcher.typical_sizes(), suffices, gradient)
         self.assigned: list[Spans] = []
         self.weight_per_sample = 1.0
+        self.has_slow_link = False
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
         self.gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
 
@@ -91,6 +94,7 @@ class ViewSteps:
             loss = sum(value or 0.0 for value in losses) / exchanged.weight if exchanged.weight else math.nan
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
+        self.has_slow_link = any(0 < report.uplink < SLOW_UPLINK_BPS for report in reports)
         self.planner.complete_step(reported_paces(reports))
         result = StepResult(
             gradients=exchanged.gradients,
