@@ -37,9 +37,12 @@ from frogzmq.wire.frames import SEALED_PREFIX
 
 log = logging.getLogger("frogzmq.fabric")
 
-# The latest chunk numbers that are remembered for each sender. Older ones are rejected as replays. Flow
-# control allows no more chunks than this in flight, so none is overtaken by as many.
+# The latest chunk numbers that are remembered for each key. A chunk that more have overtaken is rejected like
+# a replay, and requested again.
 REPLAY_WINDOW = 1024
+# Beyond these limits, the least recently used link key is deleted. A peer may try many addresses at once.
+MAX_KEYS_PER_PEER = 2 * limits.ENDPOINTS
+MAX_KEYS = 1 << 14
 # The port's domain in ZeroMQ's authentication protocol. Clients are authorized by address instead of by key
 # (see ``AllowList``).
 AES_DOMAIN = b"chunks"
@@ -54,7 +57,7 @@ HEARTBEAT_TIMEOUT_MS = 30_000
 
 @dataclass(slots=True)
 class _Sender:
-    """A process that has a link key, and the chunk numbers that it has used."""
+    """A link key, the process that has it, and the chunk numbers that were used with it."""
 
     peer: PeerId
     instance: str
@@ -90,7 +93,7 @@ class AesPort:
         self.deliver: Callable[[PeerId, EncodedChunk], None] = lambda peer, chunk: None
         # Counts of malformed or modified chunks, and of those that were replayed or had no authorized sender.
         self.num_invalid = self.num_unauthorized = 0
-        self._senders: dict[bytes, _Sender] = {}  # by the ID of their keys
+        self._senders: dict[bytes, _Sender] = {}  # by the ID of their keys, least recently used first
         self._partial_message: list[zmq.Frame] = []  # the frames read so far of the current message
 
     def listen(self, sockets: Sockets, settings: TransportSettings) -> None:
@@ -132,12 +135,15 @@ class AesPort:
         return True
 
     def link_key(self, peer: PeerId, instance: str) -> str:
-        """Return the key of a process that has just authenticated. All its links use the same one."""
-        for key_id, sender in list(self._senders.items()):
-            if (sender.peer, sender.instance) == (peer, instance):
-                return sender.key.text
-            if not self._is_allowed(sender):
-                del self._senders[key_id]
+        """Return a new key for a process that has just authenticated. Its earlier keys stay valid.
+
+        No key is sent twice, so a machine's long-term key cannot be used to obtain one for recorded traffic.
+        """
+        earlier = [key_id for key_id, sender in self._senders.items() if sender.peer == peer]
+        if len(earlier) >= MAX_KEYS_PER_PEER:
+            del self._senders[earlier[0]]
+        elif len(self._senders) >= MAX_KEYS:
+            del self._senders[next(iter(self._senders))]
         sender = _Sender(peer, instance)
         self._senders[sender.key.id] = sender
         return sender.key.text
@@ -167,6 +173,7 @@ class AesPort:
             self.num_invalid += 1
             return
         sender.record(number)
+        self._senders[key_id] = self._senders.pop(key_id)
         on_invalid = partial(self._on_invalid, sender, number)
         self.deliver(sender.peer, EncodedChunk(header, partial(_decode, chunk), bool(chunk.key), on_invalid))
 

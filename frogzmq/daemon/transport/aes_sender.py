@@ -55,6 +55,7 @@ class AesLink:
     """The connections to one peer's AES port. ``address`` is empty if that port cannot be used."""
 
     peer: str
+    instance: str
     name: str  # the machine's name, for log messages
     address: str
     key: LinkKey
@@ -99,7 +100,8 @@ class AesSender:
         identity = welcome.who
         # ``identity.clear`` and ``identity.sealed`` say that the peer accepts plaintext and encrypted chunks.
         plaintext = self._settings.plaintext_chunks and identity.clear
-        link = AesLink(identity.peer, identity.name, "", LinkKey(welcome.link_key), plaintext)
+        key = LinkKey(welcome.link_key)
+        link = AesLink(identity.peer, identity.instance, identity.name, "", key, plaintext)
         if not welcome.link_key or not (link.plaintext or (self._settings.aes_chunks and identity.sealed)):
             link.fallback_reason = f"{identity.name} and this machine do not both support the AES port"
         elif endpoint.startswith(RELAY_SCHEME):
@@ -115,7 +117,10 @@ class AesSender:
         if old is None or (old.peer, old.address, old.plaintext) != (link.peer, link.address, link.plaintext):
             self.drop(endpoint)
             self._links[endpoint] = link
-        self._links[endpoint].key = link.key
+        self._links[endpoint].instance = identity.instance
+        for other in self._links.values():  # The receiver keeps only its latest keys.
+            if (other.peer, other.instance) == (identity.peer, identity.instance):
+                other.key = key
 
     def drop(self, endpoint: str) -> None:
         link = self._links.pop(endpoint, None)

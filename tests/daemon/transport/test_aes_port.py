@@ -20,7 +20,7 @@ from frogzmq.core.settings import CoreSettings
 from frogzmq.daemon.chunk_receiver import EncodedChunk
 from frogzmq.daemon.transport import aes_sender
 from frogzmq.daemon.transport.aes_chunks import AesChunk, Encryption, LinkKey, decrypt_chunk, encrypt_chunk
-from frogzmq.daemon.transport.aes_port import RECV_HWM, REPLAY_WINDOW, AesPort
+from frogzmq.daemon.transport.aes_port import MAX_KEYS_PER_PEER, RECV_HWM, REPLAY_WINDOW, AesPort
 from frogzmq.daemon.transport.aes_sender import BASE_ALLOWED_RETRANSMITS, AesSender
 from frogzmq.daemon.transport.settings import TransportSettings
 from frogzmq.errors import WireError
@@ -139,16 +139,25 @@ def test_header_admits_one_payload_at_a_time() -> None:
 
 def test_key_is_valid_only_while_its_process_is_authorized() -> None:
     receiver = Receiver()
-    assert receiver.port.link_key(ONE, "first") == receiver.keys[ONE].text, "a second link keeps the key"
-    receiver.authorized = {(ONE, "second"), (TWO, "first")}
+    receiver.authorized.remove((ONE, "first"))
+    receiver.port.link_key(TWO, "first")
     receiver.send(0)
     assert receiver.delivered == []
-    restarted = LinkKey(receiver.port.link_key(ONE, "second"))
-    assert len({restarted.text, *(key.text for key in receiver.keys.values())}) == 3
-    assert len(receiver.port._senders) == 2, "the old key must be deleted"
-    receiver.keys[ONE] = restarted
-    receiver.send(0)
+    receiver.authorized.add((ONE, "first"))
+    receiver.send(1)
     assert receiver.delivered == [(ONE, CHUNK, PAYLOAD)]
+
+
+def test_no_key_is_sent_twice_and_only_unused_ones_are_deleted() -> None:
+    """Whoever steals a machine's long-term key can repeat its handshake."""
+    receiver = Receiver()
+    keys = {receiver.keys[ONE].text}
+    for number in range(3 * MAX_KEYS_PER_PEER):
+        keys.add(receiver.port.link_key(ONE, "first"))
+        receiver.send(number)
+    receiver.send(0, peer=TWO)
+    assert len(keys) == len(receiver.delivered) == 3 * MAX_KEYS_PER_PEER + 1
+    assert len(receiver.port._senders) == MAX_KEYS_PER_PEER + 1
 
 
 def test_link_key_is_not_logged() -> None:
@@ -327,6 +336,17 @@ def test_new_link_with_the_same_key_repeats_no_nonce(context: zmq.Context) -> No
         sender.lanes.drop("link")
         sender.lanes.add_link("link", "tcp://127.0.0.1:1", welcome(netns="", bulk_port=number, sealed=True))
     assert len(prefixes) == 3
+    port.close(0)
+
+
+@pytest.mark.parametrize("instance", [IDENTITY.instance, "2-other"])
+def test_link_adopts_the_latest_key_of_the_same_process(context: zmq.Context, instance: str) -> None:
+    sender, port = linked_sender(context, ["sealed"], sealed=True)
+    latest = LinkKey.random()
+    trial = Welcome(who=IDENTITY.model_copy(update={"instance": instance}), link_key=latest.text)
+    sender.lanes.add_link("trial", "tcp://127.0.0.1:2", trial)
+    sender.poll_until(lambda: sender.send(0))
+    assert port.recv_multipart()[0].startswith(latest.id if instance == IDENTITY.instance else LINK_KEY.id)
     port.close(0)
 
 
