@@ -23,7 +23,10 @@ MIN_PROGRESS_BYTES = 1 << 12  # A lower threshold, which chunks reach even on a 
 SATURATED_DELAY_S = 0.025  # queueing delay at which the uplink counts as saturated
 # Below this rate, CURVE and compression need little of a core, so they are used even if the CPU is busy.
 SLOW_LINK_BPS = 400e6
-STALE_SAMPLES = 15  # A LAN has spare capacity once this many samples in a row have not filled it.
+# A LAN has spare capacity once this many samples in a row have not filled it, or were faster than its last
+# measurement by this factor.
+STALE_SAMPLES = 15
+STALE_FACTOR = 2
 
 
 class Sample(NamedTuple):
@@ -55,7 +58,8 @@ class RateEstimator:
         self._backlog_streak = 0  # consecutive samples with a backlog
         # Samples taken before the first result, and how many of them found the uplink to be the bottleneck.
         self._num_samples = self._num_bottleneck_samples = 0
-        self._unused_samples = 0  # consecutive samples of LAN traffic that no measurement has used
+        self._last_rate = 0.0
+        self._unconfirmed_samples = 0  # consecutive samples of LAN traffic that have not confirmed that rate
 
     def add(self, sample: Sample, *, is_lan: bool = False) -> float | None:
         """Add a sample. If it completes a measurement, return the rate in bits per second, otherwise None.
@@ -80,8 +84,8 @@ class RateEstimator:
         # Without a backlog, the limit was another machine's link or the supply of data to send.
         self._backlog_streak = self._backlog_streak + 1 if is_bottleneck else 0
         if not is_bottleneck or (self._backlog_streak <= WARMUP_SAMPLES and not sample.is_queued):
-            return self._expire() if informative and is_lan else None
-        self._unused_samples = 0
+            return self._expire(sample) if informative and is_lan else None
+        self._unconfirmed_samples = 0
         acked_bytes = sum(sample.acked_bytes.values())
         if self._is_outage(acked_bytes - sample.acked_without_backlog, elapsed_s):
             self.discard()
@@ -96,18 +100,22 @@ class RateEstimator:
             return None
         self._num_samples = INITIAL_SAMPLES
         self._window_s = WINDOW_S
-        rate = self._window_bytes * 8 / self._window_elapsed_s
+        rate = self._last_rate = self._window_bytes * 8 / self._window_elapsed_s
         self._window_bytes = 0
         self._window_elapsed_s = 0.0
         self.saturated = self._min_delay_s >= SATURATED_DELAY_S
         self._min_delay_s = math.inf
         return rate
 
-    def _expire(self) -> float | None:
-        self._unused_samples += 1
-        if self._unused_samples < STALE_SAMPLES:
+    def _expire(self, sample: Sample) -> float | None:
+        """Handle a sample of LAN traffic that is not measured. A full link confirms a similar rate."""
+        rate = 8 * sum(sample.acked_bytes.values()) / sample.elapsed_s
+        is_faster = 0 < self._last_rate < rate / STALE_FACTOR
+        is_confirmed = sample.is_bottleneck and not is_faster
+        self._unconfirmed_samples = 0 if is_confirmed else self._unconfirmed_samples + 1
+        if self._unconfirmed_samples < STALE_SAMPLES:
             return None
-        self._unused_samples = 0
+        self._unconfirmed_samples = 0
         self.discard()
         return math.inf
 

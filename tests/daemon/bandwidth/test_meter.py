@@ -176,6 +176,16 @@ def test_lan_recovers_from_congestion_although_it_is_never_full_again(congested_
     assert lan.estimate.rate == AMPLE_BPS
 
 
+@pytest.mark.parametrize(("burst_bps", "estimate_bps"), [(100e6, 100e6), (940e6, AMPLE_BPS)])
+def test_bursts_that_are_too_short_to_measure_confirm_or_expire_the_rate(burst_bps, estimate_bps):
+    lan = Lan()
+    lan.send(5, 100e6, queue_s=0.01)
+    for _ in range(30):
+        lan.send(0.1, burst_bps / 2)
+        lan.send(0.3, burst_bps, queue_s=0.01)
+    assert lan.estimate.rate == pytest.approx(estimate_bps, rel=0.01)
+
+
 def test_fast_lan_with_deep_buffers_is_measured_but_not_paced():
     lan = Lan()
     lan.send(30, 940e6, queue_s=0.1)
