@@ -124,12 +124,14 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
         sites = None
     turn_bytes = None
     if sites is None:
+        owners, weights = _owners(descriptor, hosts, resolved_mode, shares)
         # The other segments of a tensor keep the links busy too.
         tensor_bytes = prod(descriptor.shape) * descriptor.itemsize if descriptor.segment else largest
-        chunk_bytes = _max_chunk_bytes(tensor_bytes, chunk_bytes)
+        has_owners = is_sharded(descriptor, len(hosts), mode, small_bytes) and sum(map(bool, weights)) > 1
+        takes_turns = has_owners and order != Order.GLOO
+        chunk_bytes = _max_chunk_bytes(tensor_bytes, chunk_bytes, len(hosts), takes_turns=takes_turns)
         if rate_bps is not None:
             turn_bytes = best_chunk_bytes(tensor_bytes, len(hosts), rate_bps)
-        owners, weights = _owners(descriptor, hosts, resolved_mode, shares)
     else:
         chunk_bytes = min(chunk_bytes, sites.span_bytes(largest))
         if descriptor.kind == OpKind.ALL_GATHER and chunk_bytes > BLOCK_BYTES:
@@ -169,11 +171,14 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
     return plan if sites is None else Router(plan, sites, mode, site_order).routed
 
 
-def _max_chunk_bytes(tensor_bytes: int, chunk_bytes: int) -> int:
-    """Return the limit on the chunks of a flat plan, which is higher for a large tensor."""
+def _max_chunk_bytes(tensor_bytes: int, chunk_bytes: int, hosts: int, *, takes_turns: bool) -> int:
+    """Return the limit on the chunks of a flat plan, which is higher for a large tensor.
+
+    Only owners that take turns use smaller chunks on a slow link, so other plans have a lower limit.
+    """
     if tensor_bytes >= VERY_LARGE_TENSOR_CHUNKS * chunk_bytes:
-        return min(4 * chunk_bytes, CHUNK_BYTES)
-    if tensor_bytes >= LARGE_TENSOR_CHUNKS * chunk_bytes:
+        return min((4 if takes_turns else 2) * chunk_bytes, CHUNK_BYTES)
+    if tensor_bytes >= LARGE_TENSOR_CHUNKS * chunk_bytes and (takes_turns or hosts == 2):
         return min(2 * chunk_bytes, CHUNK_BYTES)
     return chunk_bytes
 

@@ -47,6 +47,17 @@ def test_large_tensors_have_larger_chunks(machines, tensor_mib, chunk_mib):
     assert largest_chunk(all_reduce_plan(tensor_mib * MIB, machines)) == chunk_mib * MIB
 
 
+@pytest.mark.parametrize(
+    ("machines", "tensor_mib", "chunk_mib"), [(2, 16, 2), (3, 16, 1), (2, 64, 2), (3, 64, 2)]
+)
+@pytest.mark.parametrize("mode", [Mode.AUTO, Mode.SHARD])
+def test_plan_that_cannot_follow_the_rate_has_a_lower_limit(mode, machines, tensor_mib, chunk_mib):
+    descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (tensor_mib * MIB,))
+    hosts = make_hosts({rank: f"peer{rank}" for rank in range(machines)})
+    plan = make_plan(descriptor, hosts, mode, Order.MACHINE, chunk_bytes=MIB, small_bytes=0, rate_bps=5e6)
+    assert largest_chunk(plan) == chunk_mib * MIB
+
+
 def test_segment_has_the_chunks_of_its_whole_tensor():
     assert largest_chunk(all_reduce_plan(16 * MIB, 4, LAN_BPS)) < 2 * MIB
     assert largest_chunk(all_reduce_plan(256 * MIB, 4, LAN_BPS, segment=(0, 16 * MIB))) == 4 * MIB

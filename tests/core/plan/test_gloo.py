@@ -61,7 +61,7 @@ def test_every_element_is_reduced_in_ring_order(case) -> None:
         sources = plan.sources(piece)
         span = plan.spans[sources[0][1]]
         assert span.start % itemsize == span.stop % itemsize == 0
-        assert span.stop - span.start <= (2048 if descriptor.nbytes >= LARGE_TENSOR_CHUNKS * 512 else 512)
+        assert span.stop - span.start <= (1024 if descriptor.nbytes >= LARGE_TENSOR_CHUNKS * 512 else 512)
         for offset in range(span.start, span.stop, itemsize):
             assert [plan.parts[part].ranks[0] for part, _ in sources] == expected[offset]
             assert offset not in seen
