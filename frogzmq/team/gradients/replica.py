@@ -102,9 +102,10 @@ class Replica:
         max_bytes = min(wanted_bytes, BUCKET_BYTES)
         if (trainable, max_bytes) == (self.trainable, self._max_bucket_bytes):
             return
+        if trainable != self.trainable:
+            self._used = set()
         self.trainable = trainable
         self._max_bucket_bytes = max_bytes
-        self._used = set()
         self.buckets = []
         self.bucket_memory = BucketMemory()
         open_buckets: dict[torch.dtype, tuple[list[str], int]] = {}
