@@ -151,7 +151,7 @@ class PeerSnapshot(ReportModel):
     def machines(self) -> list[MachineStatus]:
         """Return the current status of each machine, from its link or else from gossip.
 
-        A failed link that nobody redials says nothing about a machine that other members reach.
+        A failed link that is not redialed says nothing about a machine that other members reach.
         """
         statuses = {status.peer: status for status in self.gossiped}
         alive = {status.peer for status in self.gossiped if status.state == "alive"}

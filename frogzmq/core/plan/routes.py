@@ -21,7 +21,7 @@ from frogzmq.types import REDUCING, Mode, OpKind
 
 PACED_SPAN_BYTES = 64 << 10  # Even after compression, a chunk of this size is large enough to be paced.
 MAX_SPAN_BYTES = 1 << 20  # The prefix of a float8 span is four times as large, and must fit in a chunk.
-MIN_SPANS = 12  # Pacing does not justify fewer spans than this, because all links of a route must be busy.
+MIN_SPANS = 12  # Spans grow to `PACED_SPAN_BYTES` only if a part keeps this many, so that all links are busy.
 MAX_GATEWAY_BPS = 500e6
 """If one gateway would have to send more than this to its own site, all machines take turns instead."""
 UNEQUAL_RATE_FACTOR = 1.5  # Measurements are noisy, so uplinks that differ by less are treated as equal.

@@ -41,7 +41,7 @@ MIN_BUSY_FRACTION = 0.8  # fraction of a sample during which a connection must h
 RECENT_RECEIVER_S = 3.0
 # A low-latency machine without queueing for this long is on the LAN, not behind the uplink.
 LAN_DETECTION_S = 3.0
-SUSTAINED_SAMPLES = 10  # It leaves the LAN only after this many consecutive samples with queueing.
+SUSTAINED_SAMPLES = 10  # Its chunks are paced only after this many consecutive samples with queueing.
 # A path is lossy if at least this fraction of its packets was retransmitted, once it has sent enough packets.
 LOSSY_FRACTION = 0.002
 MIN_PACKETS_FOR_LOSS = 300

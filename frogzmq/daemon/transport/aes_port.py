@@ -37,8 +37,8 @@ from frogzmq.wire.frames import SEALED_PREFIX
 
 log = logging.getLogger("frogzmq.fabric")
 
-# The latest chunk numbers that are remembered for each key. A chunk that more have overtaken is rejected like
-# a replay, and requested again.
+# The latest chunk numbers that are remembered for each key. A chunk that is overtaken by more than this many
+# is rejected like a replay, and requested again.
 REPLAY_WINDOW = 1024
 # Beyond these limits, the least recently used link key is deleted. A peer may try many addresses at once.
 MAX_KEYS_PER_PEER = 2 * limits.ENDPOINTS
@@ -183,7 +183,7 @@ class AesPort:
         sender.recent.pop(number, None)
 
     def snapshot(self) -> dict[str, int]:
-        """Return the port's counters for ``peek``. Its JSON keeps the keys of buffers that 0.12 had."""
+        """Return the port's counters for ``peek``. The constant ones remain because scripts may read them."""
         counters = {"garbage": self.num_invalid, "unvouched": self.num_unauthorized}
         return {"vouches": 0, "early": 0, "early_bytes": 0, **counters}
 

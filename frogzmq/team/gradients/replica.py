@@ -23,7 +23,7 @@ BUCKET_BYTES = 25 << 20  # as in DDP
 # A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.
 TARGET_BUCKETS = 8
 MIN_BUCKET_BYTES = 4 << 20
-SLOW_LINK_BUCKET_BYTES = 2 << 20  # the minimum if that overlap saves more time than further operations cost
+SLOW_LINK_BUCKET_BYTES = 2 << 20  # the minimum on a slow link, where that overlap matters more than CPU time
 PROBED_PARAMETERS = 8
 PROBED_VALUES = 8  # per parameter
 ACCUMULATION_ADVICE = (

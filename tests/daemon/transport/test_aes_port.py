@@ -149,7 +149,7 @@ def test_key_is_valid_only_while_its_process_is_authorized() -> None:
 
 
 def test_no_key_is_sent_twice_and_only_unused_ones_are_deleted() -> None:
-    """Whoever steals a machine's long-term key can repeat its handshake."""
+    """An attacker with a machine's long-term key can repeat its handshake."""
     receiver = Receiver()
     keys = {receiver.keys[ONE].text}
     for number in range(3 * MAX_KEYS_PER_PEER):
