@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from support import store_network
@@ -12,6 +13,10 @@ from support.peernet import identity
 
 from frogzmq.client.store import _Search
 from frogzmq.core import events
+from frogzmq.core.collectives.group import Group
+from frogzmq.core.collectives.repair import BLACK_HOLE_GRACE_S, POINT_TO_POINT_SEQ
+from frogzmq.core.collectives.status import MAX_STRAGGLERS_SHOWN, waits_snapshot
+from frogzmq.core.collectives.stragglers import StragglerWait
 from frogzmq.core.connections import dialer
 from frogzmq.core.connections.authorization import Authorization, Grantor, Source
 from frogzmq.core.connections.contact import RELAY_SCHEME, Contact, State
@@ -21,14 +26,19 @@ from frogzmq.core.effects import Dial, Send
 from frogzmq.core.gossip import anti_entropy, dissemination, failure_detector, members
 from frogzmq.core.gossip.members import ALIVE, DEAD, MONITOR_RINGS, NEIGHBORS_PER_SIDE, distance, positions
 from frogzmq.core.gossip.runtime import LAN
+from frogzmq.core.jobs.heartbeats import HeartbeatRelay
 from frogzmq.core.jobs.rendezvous import PUSH_FANOUT
 from frogzmq.core.peer import PeerCore
+from frogzmq.core.plan.chunk_size import INTERNET_BPS, LAN_BPS
 from frogzmq.core.settings import MAX_REJECTED_PEERS, CoreSettings, Counters
+from frogzmq.core.store import availability
 from frogzmq.core.store.fetch import MAX_SOURCES, Fetch
 from frogzmq.core.store.fetcher import MAX_ASKED_NEIGHBORS
-from frogzmq.types import ConnId
+from frogzmq.types import ConnId, Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
 from frogzmq.wire.messages.connections import Welcome
+from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.wire.messages.heartbeats import Heartbeat, Status, TeamPhase
 from frogzmq.wire.messages.jobs import JobJoin, JobRecordMessage
 from frogzmq.wire.messages.membership import AskCards, News, Probe, ProbeFor, Share, TableId
 from frogzmq.wire.messages.pairing import HostRecord
@@ -355,6 +365,21 @@ def test_peer_keeps_the_heartbeats_of_a_bounded_number_of_members(count, monkeyp
     assert len(cluster.peers["A"].core.jobs.teams._latest["team"]) == 3
 
 
+@around(3)
+def test_peer_remembers_a_bounded_number_of_partners_of_a_member(count, monkeypatch):
+    monkeypatch.setattr(limits, "TEAM_MEMBERS", 3)
+    processes = [Mock(pid=pid, join=Mock(job="team")) for pid in range(count + 1)]
+    monkeypatch.setattr("frogzmq.core.jobs.heartbeats.team_members", lambda participants, job: processes)
+    relay = HeartbeatRelay(Mock(eligible_records=lambda job: {}), Mock(), {}, lambda: ME)
+    status = Status(TeamPhase.TRAINING, view="ab" * 8)
+    first, *partners = processes
+    for partner in partners:
+        for process in (first, partner, first):
+            beat = Heartbeat(id=f"{process.pid:016x}", pid=process.pid, status=status)
+            relay.on_local_heartbeat(process, beat, 0.0, [])
+    assert [pid for _, pid in relay.local_members("team")[0]["partners"]] == [1, 2, 3]
+
+
 @around(limits.JOB_DENIALS)
 def test_job_record_lists_a_bounded_number_of_denied_machines(count):
     core = core_with_links(1)
@@ -410,3 +435,85 @@ def test_source_names_a_bounded_number_of_other_receivers(count):
 def test_process_names_a_bounded_number_of_sources(count):
     search = _Search(store_network.CONTENT, [who.peer for who in machines(count)], 60.0, None, urgent=False)
     assert len(search.hints) == limits.FETCH_SOURCES
+
+
+@around(3)
+def test_bounded_number_of_receivers_is_subscribed_but_all_are_answered(count, monkeypatch):
+    monkeypatch.setattr(availability, "MAX_SUBSCRIPTIONS", 3)
+    exchange = store_network.Network(0).add("source").exchange
+    query = ContentQuery(content=store_network.CONTENT, fetching=True)
+    peers = [who.peer for who in machines(count + 1)]
+    out = []
+    for peer in peers:
+        exchange.messages[ContentQuery](peer, query, 0.0, out)
+    replies = [effect for effect in out if isinstance(effect, Send)]
+    assert [reply.peer for reply in replies] == peers
+    assert replies[-1].message.receivers == peers[:3]
+
+
+# ---------------------------------------------------------------------------------------- collectives
+def group_of(count, uplink=0.0):
+    """Return a group with one rank on each of ``count`` machines, as the last machine sees it."""
+    ranks = [
+        Member(rank=rank, pid=1, host=who.name, who=who.model_copy(update={"uplink": uplink}))
+        for rank, who in enumerate(machines(count))
+    ]
+    join = JoinGroup(
+        gid="ab" * 16,
+        job="",
+        name="default",
+        rank=count - 1,
+        size=count,
+        timeout_s=60.0,
+        options=GroupOptions(),
+        members=ranks,
+    )
+    site_finder = Mock(neighbors=lambda identities: [0])
+    return Group(join, ranks[-1].who.peer, CoreSettings(), Mock(), Counters(), {}, site_finder)
+
+
+@pytest.mark.parametrize(("count", "reports"), [(2, 0), (3, 1), (5, 1), (6, 0)])
+def test_bandwidth_is_reported_from_three_machines_up_to_a_full_table(count, reports, monkeypatch):
+    monkeypatch.setattr(limits, "BANDWIDTH_ROWS", 5)
+    out = []
+    group_of(count).plans.on_measurement(1e8, 0.0, out)
+    assert len(out) == reports
+
+
+@pytest.mark.parametrize(("count", "reports"), [(2, 0), (3, 1), (5, 1), (6, 0)])
+def test_neighbors_are_reported_from_three_machines_up_to_a_full_table(count, reports, monkeypatch):
+    monkeypatch.setattr(limits, "BANDWIDTH_ROWS", 5)
+    out = []
+    group_of(count).plans.on_formed(dict.fromkeys(range(count)), 0.0, out)
+    assert len(out) == reports
+
+
+@pytest.mark.parametrize(("count", "assumed_bps"), [(2, LAN_BPS), (3, INTERNET_BPS)])
+def test_only_two_unmeasured_machines_get_the_chunks_of_a_lan(count, assumed_bps):
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1 << 20,))
+    pieces = {
+        uplink: group_of(count, uplink).plans.local_plan(1, descriptor).plan.num_pieces
+        for uplink in (0.0, LAN_BPS, INTERNET_BPS)
+    }
+    assert pieces[LAN_BPS] != pieces[INTERNET_BPS]
+    assert pieces[0.0] == pieces[assumed_bps]
+
+
+@around(2)
+def test_black_hole_fails_a_group_at_once_unless_a_third_machine_could_help(count):
+    group = group_of(count)
+    is_broken = []
+    for now in (0.0, BLACK_HOLE_GRACE_S / 2, BLACK_HOLE_GRACE_S):
+        group.repairs.record_request(0, POINT_TO_POINT_SEQ, now)
+        group.repairs.on_mtu_black_hole([group.hosts[0].peer], now, [])
+        is_broken.append(group.broken)
+    assert is_broken == [count == 2, count == 2, True]
+
+
+@around(MAX_STRAGGLERS_SHOWN)
+def test_status_lists_the_worst_remote_stragglers_and_every_local_one(count):
+    group = group_of(count + 1)
+    waits = [StragglerWait([rank], rank, 60.0 - rank) for rank in range(count + 1)]
+    group.stragglers = Mock(elapsed_s=60.0, longest_waits=lambda host_of: waits)
+    listed = [rank for row in waits_snapshot(group)["for"] for rank in row["ranks"]]
+    assert listed == [*range(MAX_STRAGGLERS_SHOWN), group.my_host]

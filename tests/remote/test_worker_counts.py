@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from types import SimpleNamespace
+from unittest.mock import Mock
+
 import pytest
 
 from frogzmq.errors import ConfigError
+from frogzmq.keys.keys import derive_key_pair
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.placement import Demand, place, place_in_queue
+from frogzmq.remote.launcher.session.watch import DirectLaunch
+from frogzmq.remote.launcher.stopping import Stopper
 from frogzmq.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, PollSchedule
+from frogzmq.remote.worker.poll_thread import PollThread
+from frogzmq.remote.worker.polling import Poller
+from frogzmq.remote.worker.queue.driver import JobQueue
 from frogzmq.remote.worker.queue.fair_share import FairShare
-from frogzmq.wire.launch import WorkerStatus
-from frogzmq.wire.limits import JOB_WORKERS, QUEUE_OWNERS
+from frogzmq.wire.launch import JobSpec, WorkerStatus
+from frogzmq.wire.limits import HOSTS, JOB_WORKERS, QUEUE_OWNERS
+
+
+def machines(count):
+    return [Machine(derive_key_pair(str(n).encode(), "test").public, f"m{n}") for n in range(count)]
 
 
 def peers(count):
@@ -47,3 +61,59 @@ def test_turns_of_the_most_recent_owners_are_remembered(count):
     for owner in peers(count):
         fair_share.record_turn(owner)
     assert list(fair_share.times) == peers(count)[-QUEUE_OWNERS:]
+
+
+@pytest.mark.parametrize("count", [JOB_WORKERS, JOB_WORKERS + 1])
+def test_queue_refuses_a_job_that_needs_more_workers_than_it_can_address(count):
+    answers = {machine: WorkerStatus(name="", jobs=[]) for machine in machines(count)}
+    with pytest.raises(ConfigError, match=f"only {JOB_WORKERS}") if count > JOB_WORKERS else nullcontext():
+        place_in_queue(answers, Demand(False, False, (count, count)), "laptop", 1)
+
+
+@pytest.mark.parametrize("count", [JOB_WORKERS, JOB_WORKERS + 1])
+def test_machines_that_are_paired_later_are_added_until_the_job_is_full(count):
+    cluster = Mock(keys=derive_key_pair(b"laptop", "test"), machines=machines(count))
+    *later, original = (machine.peer for machine in cluster.machines)
+    launch = DirectLaunch(JobSpec.model_construct(workers=[original]), expected=[], adds_machines=True)
+    sealed = launch.instruction(cluster)
+    assert launch.spec.workers == [original, *later[: JOB_WORKERS - 1]]
+    assert set(sealed.grants) == set(launch.spec.workers)
+
+
+@pytest.mark.parametrize("count", [JOB_WORKERS, JOB_WORKERS + 1])
+def test_stop_for_an_absent_keeper_is_sealed_for_the_machines_of_the_job_first(count):
+    cluster = Mock(keys=derive_key_pair(b"laptop", "test"), machines=machines(count))
+    *_, worker, keeper = cluster.machines
+    info = Mock(keepers=[keeper.peer])
+    job = Mock(job_id="ab" * 16, info=info, parts=[], workers={worker.peer}, absent=[keeper])
+    Stopper(cluster).send([job])
+    _, request, _ = cluster.request.call_args.args
+    (stop,) = request.stops
+    assert len(stop.grants) == JOB_WORKERS
+    assert {worker.peer, keeper.peer} <= set(stop.grants)
+
+
+@pytest.mark.parametrize("count", [JOB_WORKERS, JOB_WORKERS + 1])
+def test_worker_reports_a_bounded_number_of_links(count):
+    thread = Mock()
+    links = [SimpleNamespace(peer=peer, tried=True, way="direct") for peer in peers(count)]
+    PollThread._note_links(thread, Mock(links=links))
+    status = WorkerStatus(name="", jobs=[], direct_links=thread._worker.direct_links)
+    assert list(status.direct_links) == peers(JOB_WORKERS)
+
+
+@pytest.mark.parametrize("count", [JOB_WORKERS, JOB_WORKERS + 1])
+def test_keeper_reports_all_workers_that_poll_it_or_no_list(count):
+    roster = Mock(present=lambda now: peers(count), is_starting=lambda now: False)
+    polled_by = JobQueue.polled_by(Mock(_keeper=Mock(roster=roster)))
+    status = WorkerStatus(name="", jobs=[], polled_by=polled_by)
+    assert status.polled_by == (peers(count) if count <= JOB_WORKERS else None)
+
+
+@pytest.mark.parametrize("count", [HOSTS, HOSTS + 1])
+def test_worker_reports_a_bounded_number_of_launchers_including_itself(count):
+    worker = Mock(peer="ab" * 8, occupancy=Mock(devices=list, set_aside=set, is_busy=lambda: False))
+    worker.policy.settings.allowed = [f"{number:040d}" for number in range(count - 1)]
+    launchers = Poller(worker)._capacity().launchers
+    assert len(launchers) == HOSTS
+    assert worker.peer in launchers

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from support.peernet import identity
 
+from frogzmq import diloco
+from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.client.script import MAX_NAMED_MACHINES, describe_difference
 from frogzmq.team.data.batching import MAX_PIECES, MAX_PIECES_PER_MEMBER, Batcher
+from frogzmq.team.driver import MachineDriver
+from frogzmq.team.protocol.agreement import Agreement
 from frogzmq.team.protocol.connectivity import MAX_EXACT_LINKS, Connectivity
 from frogzmq.team.protocol.events import LISTED_MEMBERS, MemberInfo, names_of
 from frogzmq.team.protocol.pacing import UNPACED_MEMBERS, Pacer
@@ -15,8 +22,8 @@ from frogzmq.team.protocol.requirements import MIN_WORKING_MACHINES, MachineRang
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.limits import TEAM_LOSSES, TEAM_MEMBERS
-from frogzmq.wire.messages.heartbeats import Heartbeat, Status, TeamPhase
+from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
+from frogzmq.wire.messages.heartbeats import Experiment, Heartbeat, Performance, Progress, Status, TeamPhase
 
 
 def members(count, **parts):
@@ -85,3 +92,72 @@ def test_members_can_follow_only_if_enough_machines_keep_working(count):
 def test_warning_about_another_script_names_a_few_machines(count):
     warning = describe_difference("mine", [(f"m{number}", "other") for number in range(count)])
     assert ("and 1 more" in warning) == (count > MAX_NAMED_MACHINES)
+
+
+@pytest.mark.parametrize("count", [TEAM_DONORS, TEAM_DONORS + 1])
+def test_state_is_fetched_from_a_bounded_number_of_donors(count):
+    _, *ahead = members(count + 1, progress=Progress(step=1, lineage="ab" * 8))
+    roster = Roster(members(1)[0], SetupRegistry(), Timeouts(), 0.0)
+    catch_up = Agreement(roster, MachineRange(), Mock(), 0.0).follow(ahead)
+    assert catch_up.donors == ahead[:TEAM_DONORS]
+    assert len(catch_up.ahead) == count
+
+
+@pytest.mark.parametrize("count", [TEAM_DONORS, TEAM_DONORS + 1])
+def test_heartbeat_asks_for_a_bounded_number_of_setups(count):
+    me, *others = members(count + 1)
+    roster = Roster(me, SetupRegistry(), Timeouts(), 0.0)
+    for who, beat in others:
+        roster.receive(MemberInfo(who, beat.with_parts(Experiment(setup=beat.id))), 0.0, [])
+    roster.tick(0.0, [])
+    assert len(roster.beat.experiment.missing_setups) == TEAM_DONORS
+
+
+@pytest.mark.parametrize("count", [TEAM_MEMBERS, TEAM_MEMBERS + 1])
+def test_team_without_a_machine_range_has_a_bounded_number_of_slots(count):
+    *others, newest = members(count)
+    roster = Roster(newest, SetupRegistry(), Timeouts(), 0.0)
+    reason = Agreement(roster, MachineRange(), Mock(), 0.0)._no_slot(others)
+    assert ("Waiting for a free slot" in reason) == (count > TEAM_MEMBERS)
+
+
+@pytest.mark.parametrize(
+    ("measured", "declared"), [([2e6, 1e6], [0.0, 0.0]), ([2e6, 1e6, 0.0], [2e6, 1e6, 1e6])]
+)
+def test_group_gets_the_measured_uplinks_from_three_members_on(measured, declared):
+    session = Mock(job="team", pid=0)
+    driver = MachineDriver(session, lambda me, now: Mock(roster=Roster(me, SetupRegistry(), Timeouts(), 0.0)))
+    view = [
+        MemberInfo(
+            identity(n, f"m{n}"), Heartbeat(id=f"{n:016x}", pid=n, performance=Performance(uplink=uplink))
+        )
+        for n, uplink in enumerate(measured)
+    ]
+    driver.id = view[0].beat.id
+    driver.join_group("ab" * 16, "view", view, lambda: "")
+    request, _ = session.join_group.call_args.args
+    assert [member.who.uplink for member in request.members] == declared
+
+
+@pytest.mark.parametrize("size", [TEAM_MEMBERS, TEAM_MEMBERS + 1])
+def test_diloco_refuses_to_stream_in_a_group_that_is_larger_than_a_team(size):
+    group = Mock(spec=diloco.FrogProcessGroup, size=lambda: size)
+    with pytest.raises(ValueError, match="cannot stream") if size > TEAM_MEMBERS else nullcontext():
+        diloco._streaming_group(group, quorum=None)
+
+
+@pytest.mark.parametrize("quorum", [TEAM_MEMBERS, TEAM_MEMBERS + 1])
+def test_diloco_refuses_a_quorum_that_is_larger_than_a_team(quorum):
+    settings = OuterSettings(
+        every=4,
+        fragments=1,
+        bits=32,
+        quorum=quorum,
+        delay=None,
+        mixing=0.0,
+        outer_lr=0.7,
+        outer_momentum=0.9,
+        nesterov=True,
+    )
+    with pytest.raises(ValueError, match="number of ranks") if quorum > TEAM_MEMBERS else nullcontext():
+        settings.validate_streaming()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from support.local import connected_pair
 from support.peernet import identity
 
@@ -41,8 +42,9 @@ def test_only_a_newer_heartbeat_replaces_a_final_one() -> None:
     assert queued(final, heartbeat(1, 6)) == [heartbeat(1, 6)]
 
 
-def test_the_queue_is_bounded() -> None:
-    assert len(queued(*(heartbeat(member, 1) for member in range(300)))) == limits.TEAM_MEMBERS
+@pytest.mark.parametrize("count", [limits.TEAM_MEMBERS, limits.TEAM_MEMBERS + 1])
+def test_the_queue_is_bounded(count: int) -> None:
+    assert len(queued(*(heartbeat(member, 1) for member in range(count)))) == limits.TEAM_MEMBERS
 
 
 def test_a_process_with_a_full_socket_gets_the_newest_heartbeats(tmp_path: Path) -> None:

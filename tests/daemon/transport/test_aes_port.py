@@ -160,6 +160,19 @@ def test_no_key_is_sent_twice_and_only_unused_ones_are_deleted() -> None:
     assert len(receiver.port._senders) == MAX_KEYS_PER_PEER + 1
 
 
+@pytest.mark.parametrize(("machines", "senders"), [(3, [ONE, TWO]), (4, [TWO])])
+def test_oldest_key_is_deleted_if_too_many_machines_have_one(
+    machines: int, senders: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("frogzmq.daemon.transport.aes_port.MAX_KEYS", 3)
+    receiver = Receiver()
+    for number in range(machines - 2):
+        receiver.port.link_key(f"{number:016x}", "first")
+    for peer in (ONE, TWO):
+        receiver.send(0, peer=peer)
+    assert [peer for peer, _, _ in receiver.delivered] == senders
+
+
 def test_link_key_is_not_logged() -> None:
     assert LINK_KEY.text not in repr(welcome())
 
