@@ -450,6 +450,12 @@ def test_bounded_number_of_receivers_is_subscribed_but_all_are_answered(count, m
     assert [reply.peer for reply in replies] == peers
     assert replies[-1].message.receivers == peers[:3]
 
+    # A subscriber can renew while the table is full.
+    exchange.messages[ContentQuery](peers[0], query, availability.SUBSCRIPTION_S / 2, [])
+    out = []
+    exchange.messages[ContentQuery](peers[-1], query, availability.SUBSCRIPTION_S, out)
+    assert out[0].message.receivers == peers[:1]
+
 
 # ---------------------------------------------------------------------------------------- collectives
 def group_of(count, uplink=0.0):

@@ -138,13 +138,16 @@ def test_path_check_beyond_the_limit_is_answered_without_a_measurement(count, ne
 
 
 @around(3)
-def test_probes_from_a_bounded_number_of_machines_are_tracked(count, network, monkeypatch):
+def test_probes_from_a_bounded_number_of_machines_are_answered(count, network, monkeypatch):
     monkeypatch.setattr(path_check, "MAX_INBOUND_STREAMS", 3)
-    check = path_check.PathCheck(network, Mock(requests={}))
+    network.driver.core.peers.snapshot.return_value = []
+    path_check.PathCheck(network, Mock(requests={}))
     half = Filler(nonce=1, total=8, back=False, echo=False, filler="frog")
     for peer in peers(count):
         network.driver.message_handlers[Filler](Mock(peer=peer, message=half))
-    assert [peer for peer, _ in check._streams] == peers(count)[-3:]
+    for peer in reversed(peers(count)):
+        network.driver.message_handlers[Filler](Mock(peer=peer, message=half))
+    assert recipients(network.transport.send) == peers(count)[::-1][:3]
 
 
 # ------------------------------------------------------------------------------------------ transport

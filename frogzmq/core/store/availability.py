@@ -49,7 +49,8 @@ class AvailabilityReporter:
         receivers = [other for digest, other in self._subscriptions if digest == content and other != peer]
         subscription = _Subscription(now + SUBSCRIPTION_S, query.session, query.cursor)
         is_remote = peer != self._me
-        if query.fetching and is_remote and len(self._subscriptions) < MAX_SUBSCRIPTIONS:
+        fits = (content, peer) in self._subscriptions or len(self._subscriptions) < MAX_SUBSCRIPTIONS
+        if query.fetching and is_remote and fits:
             self._subscriptions[content, peer] = subscription
         fetch = self._fetch_of(content) if is_remote else None
         status = ContentStatus(content=content, availability=Availability.NONE)

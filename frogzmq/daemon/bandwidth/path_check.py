@@ -135,7 +135,7 @@ class PathCheck:
             ):
                 self._finish(probe.nonce)
             return
-        if len(self._streams) >= MAX_INBOUND_STREAMS:
+        if (peer, probe.nonce) not in self._streams and len(self._streams) >= MAX_INBOUND_STREAMS:
             self._streams.pop(next(iter(self._streams)))
         stream = self._streams.setdefault((peer, probe.nonce), FillerStream(probe.total))
         if not stream.add(len(probe.filler)):
