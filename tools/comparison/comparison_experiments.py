@@ -69,10 +69,13 @@ def founding() -> Iterator[Run]:
 
 
 def speeds() -> Iterator[Run]:
-    for repeat in range(REPEATS):
-        systems = in_turn(["gloo", "gloo:balanced", "team"], repeat)
-        plan = Plan(systems=systems, steps=STEPS, seed=repeat, samples_per_s=[48, 24, 12, 12])
-        yield from with_equal_losses(list(measure_steps("unequal", load_layout("gigabit"), plan)))
+    cases = {
+        "equal": ([120] * 4, ["gloo", "team"]),
+        "unequal": ([48, 24, 12, 12], ["gloo", "gloo:balanced", "team"]),
+    }
+    for repeat, (case, (samples_per_s, systems)) in product(range(REPEATS), cases.items()):
+        plan = Plan(systems=in_turn(systems, repeat), steps=STEPS, seed=repeat, samples_per_s=samples_per_s)
+        yield from with_equal_losses(list(measure_steps(case, load_layout("gigabit"), plan)))
 
 
 def failures() -> Iterator[Run]:
