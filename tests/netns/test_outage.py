@@ -123,7 +123,7 @@ def test_direct_cable_is_preferred_while_it_is_plugged_in(tmp_path: Path) -> Non
             fabric.close()
 
 
-def test_machine_that_becomes_unreachable_falls_back_to_its_outbound_connections(tmp_path: Path) -> None:
+def test_machine_falls_back_to_its_outbound_connections_while_it_is_unreachable(tmp_path: Path) -> None:
     """This happens if a port forwarding rule is removed, or if a laptop moves behind another router."""
     if nets_unavailable_reason():
         pytest.skip(nets_unavailable_reason())
@@ -138,5 +138,7 @@ def test_machine_that_becomes_unreachable_falls_back_to_its_outbound_connections
             net.nft("b", "add table ip p; add chain ip p i { type filter hook input priority 0; }")
             net.nft("b", "add rule ip p i tcp dport { 29649, 29650 } drop")
             reduce_until(fabric, lambda: route_types(peers[0].peek())["b"] == "called")
+            net.nft("b", "delete table ip p")
+            reduce_until(fabric, lambda: route_types(peers[0].peek())["b"] == "direct")
         finally:
             fabric.close()

@@ -391,6 +391,13 @@ def host_of(endpoint: str) -> str:
     return endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
+def path_name(address: str) -> str:
+    """Return what messages call the path to ``address``."""
+    if address.startswith(INBOUND_SCHEME):
+        return "its own connection"
+    return "the relay" if address.startswith(RELAY_SCHEME) else host_of(address)
+
+
 def is_loopback(host: str) -> bool:
     """Whether ``host`` is this machine. If another machine answers there, it is the end of a tunnel."""
     return host.startswith("127.") or host in ("::1", "localhost")

@@ -24,6 +24,7 @@ from frogzmq.core.connections.contact import (
     address_of,
     describe_peer,
     host_of,
+    path_name,
     route_type_of,
 )
 from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
@@ -269,8 +270,8 @@ class PathSearch:
     def due(self, contact: Contact) -> float:
         """Return when ``tick`` must next be called for ``contact``."""
         if not contact.trials:
-            # Speed does not matter without a job, but a relay may go offline.
-            is_sufficient = contact.idle and not contact.is_detour(contact.endpoint)
+            # Speed does not matter without a job, but a fallback route must not outlast its cause.
+            is_sufficient = contact.idle and route_type_of(contact.endpoint) == "direct"
             return math.inf if is_sufficient else contact.search_at
         pending = [
             trial for trial in contact.trials.values() if trial.switch_reason or trial.pongs < TRIAL_PONGS
@@ -314,7 +315,8 @@ class PathSearch:
         address = address_of(endpoint)
         measured = contact.bandwidths[address].rate if address in contact.bandwidths else 0.0
         route = self._dialer.route(endpoint)
-        return NetworkPath(host_of(address), route, rtt_s, measured, contact.is_detour(address))
+        is_inbound = route_type_of(address) == "called"
+        return NetworkPath(path_name(address), route, rtt_s, measured, contact.is_detour(address), is_inbound)
 
     def tick(self, contact: Contact, now: float) -> None:
         """Start a search if one is due, or send the pings and enforce the timeouts of the running search."""

@@ -64,6 +64,7 @@ class NetworkPath:
     rtt_s: float = 0.0  # minimum round-trip time
     measured_bps: float = 0.0  # throughput in bits per second while saturated; 0 if it never was
     relayed: bool = False
+    inbound: bool = False  # the other machine opened the connection, so chunks cannot use its AES port
 
     def cost_s(self, *, measured: bool) -> float:
         """Return the time for one chunk and some round trips, at the measured or the estimated bandwidth."""
@@ -74,7 +75,14 @@ class NetworkPath:
 
 
 def reason_to_switch(new: NetworkPath, old: NetworkPath) -> str:
-    """Return the reason to switch from ``old`` to ``new``, or an empty string if there is no clear gain."""
+    """Return the reason to switch from ``old`` to ``new``, or an empty string to keep ``old``."""
+    if old.inbound and not _clear_gain(old, new):
+        return SAME_NETWORK if new.route.direct else "it now accepts connections"
+    return _clear_gain(new, old)
+
+
+def _clear_gain(new: NetworkPath, old: NetworkPath) -> str:
+    """Return why ``new`` is clearly faster than ``old``, or an empty string if it is not."""
     if old.rtt_s == math.inf:
         return f"{old.host} does not respond"
     # A measurement is not comparable with an estimate, so use estimates unless both paths were measured.

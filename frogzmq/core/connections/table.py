@@ -24,7 +24,7 @@ from frogzmq.core.connections.contact import (
     denied_text,
     describe_peer,
     duplicate_text,
-    host_of,
+    path_name,
     restarted_text,
     route_type_of,
     superseded_text,
@@ -734,7 +734,7 @@ class PeerTable:
             if endpoint in contact.trials:
                 contact.path_reason = contact.trials[endpoint].switch_reason
             elif old:
-                contact.path_reason = f"{host_of(old)} stopped responding"
+                contact.path_reason = f"{path_name(old)} stopped responding"
             contact.rtt = RttEstimate()
         contact.attempts.pop(endpoint, None)
         self._search.detach(contact, endpoint)

@@ -7,6 +7,8 @@ from random import Random
 import pytest
 from support.peernet import identity
 
+from frogzmq.core.connections.contact import INBOUND_SCHEME
+from frogzmq.core.connections.dialer import MAX_SEARCH_INTERVAL_S
 from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
@@ -221,6 +223,34 @@ def test_fails_over_to_another_path_and_returns_when_the_better_one_recovers() -
     sim.run(60.0)
     assert sim.status["endpoint"] == LAN
     assert not [notice for notice in sim.notices if isinstance(notice, PeerDown)]
+
+
+@pytest.mark.parametrize("has_job", [False, True])
+def test_inbound_connection_is_left_once_an_equally_fast_address_answers(has_job):
+    inbound = INBOUND_SCHEME + BOB_ID
+    sim = PathSimulation({inbound: 0.0003}, ROUTES | {f"/{BOB_ID}": CABLE})
+    sim.apply_effects(sim.alice.handle(Received(BOB_ID, BOB.instance, b"r", Hello(who=BOB)), 0.0))
+    if has_job:
+        sim.apply_effects(sim.alice.connect_for_job(BOB, 0.0))
+    sim.run(20.0)
+    sim.rtts[VPN] = 0.0008
+    sim.run(300.0)
+    assert sim.alice.contacts[BOB_ID].idle != has_job
+    assert sim.status["endpoint"] == inbound
+    sim.rtts[LAN] = 0.0003
+    sim.run(305.0 + MAX_SEARCH_INTERVAL_S)
+    assert (sim.status["endpoint"], sim.status["why"]) == (LAN, "on the same network")
+    assert [type(notice) for notice in sim.notices] == [PeerUp, PeerUp]
+
+
+def test_inbound_connection_that_fails_is_named_in_the_reason():
+    sim = PathSimulation({INBOUND_SCHEME + BOB_ID: 0.0003}, ROUTES | {f"/{BOB_ID}": CABLE})
+    sim.apply_effects(sim.alice.handle(Received(BOB_ID, BOB.instance, b"r", Hello(who=BOB)), 0.0))
+    sim.apply_effects(sim.alice.connect_for_job(BOB, 0.0))
+    sim.run(20.0)
+    sim.rtts = {VPN: 0.03}
+    sim.run(30.0)
+    assert sim.status["why"] == "its own connection stopped responding"
 
 
 def test_flapping_path_causes_few_switches() -> None:
