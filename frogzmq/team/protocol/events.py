@@ -71,12 +71,14 @@ class Choice:
         step_s: The measured duration of a step with them.
         saving_s: How much shorter a step is estimated to be without them.
         reason: Why they follow, and what would make them useful.
+        was_faster: Whether earlier steps with them were clearly faster, so that the cause may soon pass.
     """
 
     followers: list[list[MemberInfo]]
     step_s: float
     saving_s: float
     reason: str
+    was_faster: bool
 
 
 class Payload(Protocol):

@@ -19,6 +19,8 @@ from frogzmq.wire.messages.heartbeats import TeamPhase
 # A follower works now and then, because only that shows whether its link has become faster. These trials may
 # delay the team by this fraction of its time.
 TRIAL_TIME_FRACTION = 0.02
+# After a sudden slowdown, such as congestion, that fraction starts at 1, and each trial divides it by this.
+TRIAL_BACKOFF = 4
 TRIAL_STEPS = WARM_UP_STEPS + MEASURED_STEPS + 1  # including the one that waits for it to catch up
 # A follower returns if a step without it takes more than this fraction of a step with it.
 RETURN_STEP_FRACTION = 0.9
@@ -36,6 +38,7 @@ class Follower:
         self._is_enabled = is_enabled
         self._choice: Choice | None = None
         self._trial_at = 0.0
+        self._trial_fraction = TRIAL_TIME_FRACTION
         self._relay_id = ""
         self._hold_steps = FIRST_HOLD_STEPS
         self._held_until_step = 0
@@ -65,12 +68,19 @@ class Follower:
         for link in choice.followers:
             if any(member.beat.id == roster.beat.id for member in link):
                 self._choice = choice
-                self._trial_at = now + TRIAL_STEPS * choice.saving_s / TRIAL_TIME_FRACTION
+                self._schedule_trial(choice, now)
                 self._relay_id = link[0].beat.id
                 text = clip(choice.reason, NAME_CHARS)
                 roster.update(
                     replace(roster.status, phase=TeamPhase.FOLLOWING, since=-1, followed_at=step, text=text)
                 )
+
+    def _schedule_trial(self, choice: Choice, now: float) -> None:
+        if choice.was_faster:
+            self._trial_fraction = 1.0
+        else:
+            self._trial_fraction = max(self._trial_fraction / TRIAL_BACKOFF, TRIAL_TIME_FRACTION)
+        self._trial_at = now + TRIAL_STEPS * choice.saving_s / self._trial_fraction
 
     def donors(self) -> list[MemberInfo]:
         """Return the members to fetch from. Only a site's first follower fetches over the site's link."""

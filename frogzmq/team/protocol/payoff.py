@@ -67,6 +67,7 @@ class Payoff:
         self._gradient = gradient
         self._steps = 0
         self._window: list[Sequence[Timing]] = []
+        self._shortest_step_s = math.inf
         self.step_s = 0.0
 
     def record(self, timings: Sequence[Timing], sites: Sequence[int]) -> Choice | None:
@@ -78,6 +79,7 @@ class Payoff:
             return None
         window, self._window = self._window, []
         self.step_s = min(step[0].step_s for step in window)
+        self._shortest_step_s = min(self._shortest_step_s, self.step_s)
         if self.step_s <= MIN_SAVING_S or not all(timing.speed for timing in timings):
             return None
         machines = [member.who.peer for member in self._members]
@@ -106,6 +108,7 @@ class Payoff:
             self.step_s,
             self.step_s - without.step_s,
             self._explain(model.estimate(ranks), without),
+            was_faster=self.step_s - self._shortest_step_s >= needed_s,
         )
 
     def _explain(self, together: _Estimate, without: _Estimate) -> str:

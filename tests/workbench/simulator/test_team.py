@@ -184,6 +184,38 @@ def test_a_follower_works_again_once_its_link_is_fast(monkeypatch: pytest.Monkey
     assert sum("to measure whether" in line for line in follower.log) == 2
 
 
+def start_with_congestion():
+    team = SimTeam(TeamScenario(hosts="ABC", links_s=(0.1, 0.1, 0.1), epochs=10**6))
+    for host in "ABC":
+        team.start(host)
+    congested = team.on_host("C")
+    team.world.run(lambda: congested.machine.position.step > 10)
+    congested.link_s = 2.0
+    team.world.run(lambda: congested.machine.follower.is_following)
+    return team, congested
+
+
+def test_a_member_works_again_soon_after_congestion():
+    team, congested = start_with_congestion()
+    congested.link_s = 0.1
+    team.world.advance(20)
+    assert view_of(team, "A") == "ABC"
+
+
+@pytest.mark.integration
+def test_lasting_congestion_is_measured_less_and_less_often():
+    team, congested = start_with_congestion()
+    team.world.advance(400)
+    first, second, third = (float(line.split()[0]) for line in congested.log if "to measure whether" in line)
+    assert third - second > 2 * (second - first)
+
+
+def test_a_link_that_was_always_slow_is_not_measured_again_soon():
+    team = start_with_followers(links_s=(0.1, 0.1, 2.0))
+    team.world.advance(60)
+    assert not any("to measure whether" in line for line in team.on_host("C").log)
+
+
 @pytest.mark.integration
 def test_a_follower_that_saves_nothing_follows_less_and_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimMember, "_upload_s", lambda *_: 2.0)  # the link of C only seems to be the cause
