@@ -296,6 +296,8 @@ class Transport:
 
     def _log_auth_failure(self, endpoint: str, reason: str) -> None:
         """Log an authentication failure once, if it outlasts the grace period (see ``AllowList``)."""
+        if endpoint != address_of(endpoint):
+            return  # Each trial connection has a new name, so these entries would accumulate.
         now = time.monotonic()
         since = self._auth_failing_since.setdefault(endpoint, now)
         if now - since > AUTH_GRACE_S:
