@@ -26,6 +26,7 @@ class Row(NamedTuple):
 ROWS = (
     Row("DDP, Seattle and New York, `shard`", 3, "Gloo", "bucket views", system="shard"),
     Row("DDP, Seattle and New York, `faithful`", 3, "Gloo", "bucket views", system="faithful"),
+    Row("Team, equal speeds, 1 Gbit/s†", 4, "DDP", "equal", system="team"),
     Row("Team, unequal speeds†", 4, "DDP", "unequal", system="team"),
     Row("Team, unequal speeds†", 4, "DDP, tuned batches", "unequal", "gloo:balanced", "team"),
     Row("Team, 30 steps, one killed†", 3, "`torchrun`", "killed", "torchrun", "team"),
