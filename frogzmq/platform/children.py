@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import psutil
 
@@ -64,6 +64,15 @@ def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[A
             return subprocess.Popen(command, creationflags=flags, **options)
     else:
         return subprocess.Popen(command, start_new_session=True, **options)
+
+
+def replace_process(command: Sequence[str], env: Mapping[str, str]) -> NoReturn:
+    """Become ``command``. On Windows, run it in this process's group, and exit with its code."""
+    sys.stdout.flush()
+    if sys.platform == "win32":
+        sys.exit(signals.exit_status(subprocess.call(command, env=env)))
+    else:
+        os.execvpe(command[0], list(command), env)
 
 
 def as_grandchild(command: Sequence[str]) -> list[str]:

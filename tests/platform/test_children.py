@@ -133,6 +133,18 @@ def test_exit_watch_reports_an_exit_unless_it_was_stopped(
     assert not after_stop.is_set()
 
 
+def test_a_replaced_process_has_the_commands_output_and_exit_code() -> None:
+    inner = "import os, sys; print(os.environ['WORD']); sys.exit(7)"
+    code = (
+        "import os, sys; from frogzmq.platform import children; print('before'); "
+        f"children.replace_process([sys.executable, '-c', {inner!r}], os.environ | dict(WORD='inner'))"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", code], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+    )
+    assert (result.returncode, result.stdout.split()) == (7, ["before", "inner"])
+
+
 def test_parent_pid_is_that_of_the_starting_process() -> None:
     code = "from frogzmq.platform import children; print(children.parent_pid())"
     assert int(subprocess.check_output([sys.executable, "-c", code], stdin=subprocess.DEVNULL)) == os.getpid()
