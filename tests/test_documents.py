@@ -189,8 +189,8 @@ def test_commands_and_their_flags_exist(command_tree: dict[str, Any]) -> None:
             commands = getattr(command, "commands", {})
             flags |= {flag for option in command.params for flag in (*option.opts, *option.secondary_opts)}
         for word in words:
-            if word in ("--", "trl", "swift") or word.endswith(".py"):  # the rest belongs to the program
-                break
+            if word in ("--", "accelerate", "trl", "swift") or word.endswith(".py"):
+                break  # the rest belongs to the program
             assert not word.startswith("--") or word.partition("=")[0] in flags, f"{word} in: {line}"
 
 

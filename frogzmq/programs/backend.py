@@ -11,6 +11,7 @@ from typing import Any
 
 from frogzmq.backend import NAME, lone_ranks
 from frogzmq.backend.register import register
+from frogzmq.programs import accelerate
 from frogzmq.programs.best_model import patch_trainer
 from frogzmq.programs.imports import Patch
 from frogzmq.programs.refusals import refuse
@@ -73,14 +74,10 @@ def _patch_torch(torch: Any) -> None:
     lone_ranks.watch(_refuse_lone_rank)
 
 
-def _patch_accelerate(module: Any) -> None:
-    """Select the CPU if there is no GPU. Accelerate and the Trainer would otherwise ignore the launcher."""
-    if module.torch.accelerator.device_count() == 0:
-        os.environ["ACCELERATE_USE_CPU"] = "true"
-
-
 PATCHES: dict[str, Patch] = {
     "torch": _patch_torch,
-    "accelerate.state": _patch_accelerate,
+    "torch.distributed.launcher.api": accelerate.patch_torchrun,
+    "accelerate.state": accelerate.patch_state,
+    "accelerate.utils.launch": accelerate.patch_launchers,
     "transformers.trainer": patch_trainer,
 }

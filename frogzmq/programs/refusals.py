@@ -33,10 +33,12 @@ def refuse_torchrun(module: Any) -> None:
 
     def launch_agent(config: Any, entrypoint: Any, args: Sequence[Any], *_: Any, **__: Any) -> NoReturn:
         words = [str(word) for word in args if word != "-u"]
+        inner = "a script that calls the launched function" if callable(entrypoint) else shlex.join(words)
         refuse(
             "The program starts torchrun, whose ranks would be a separate job. If it does so because it sees "
             "several GPUs, add --nproc-per-node N to `frogzmq run --team`, which shows each process one GPU. "
-            f"Otherwise, let `frogzmq run` start what torchrun would: {shlex.join(words)}"
+            "To keep a configuration of Accelerate, use `frogzmq run --as-backend accelerate launch`. "
+            f"Otherwise, let `frogzmq run` start what torchrun would: {inner}"
         )
 
     module.launch_agent = launch_agent

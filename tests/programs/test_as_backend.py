@@ -100,6 +100,12 @@ def test_a_program_on_a_device_uses_frogzmq(frogzmq, tmp_path):
             "sys.exit(subprocess.call([sys.executable, '-m', 'torch.distributed.run', 'inner.py', 'a b']))",
             "let `frogzmq run` start what torchrun would: inner.py 'a b'",
         ),
+        (
+            ["--as-backend"],
+            "from torch.distributed.launcher import LaunchConfig, elastic_launch\n"
+            "elastic_launch(LaunchConfig(1, 1, 2), print)('updated')",
+            "a script that calls the launched function",
+        ),
         (["--team"], STEP, "has its own loop. Use --as-backend"),
         (
             ["--team"],
@@ -107,7 +113,7 @@ def test_a_program_on_a_device_uses_frogzmq(frogzmq, tmp_path):
             "Use --as-backend instead",
         ),
     ],
-    ids=["no group", "own ranks", "own torchrun", "own loop in a team", "group in a team"],
+    ids=["no group", "own ranks", "own torchrun", "own function", "own loop in a team", "group in a team"],
 )
 def test_what_would_be_wrong_is_refused_before_the_first_update(frogzmq, tmp_path, options, code, message):
     (tmp_path / "train.py").write_text(code)

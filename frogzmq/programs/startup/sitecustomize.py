@@ -17,7 +17,7 @@ def _install_hooks() -> None:
     if text := os.environ.get(HOOKS_VARIABLE):
         hooks = Hooks.decode(text)
         patches = team.patches(hooks) if hooks.mode == "team" else backend.PATCHES
-        patch_after_import({**patches, "torch.distributed.launcher.api": refuse_torchrun})
+        patch_after_import({"torch.distributed.launcher.api": refuse_torchrun, **patches})
 
 
 def _run_hidden_module() -> None:
