@@ -36,6 +36,7 @@ from frogzmq.local_launcher.members import MemberLauncher
 from frogzmq.local_launcher.output import print_status
 from frogzmq.local_launcher.processes import (
     POLL_INTERVAL_S,
+    STOP_GRACE_S,
     TERMINATING_SIGNALS,
     RankProcess,
     RankProcesses,
@@ -61,13 +62,15 @@ PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still run
 # timeout for storing the local outcomes; also the delay before the first "still running" message
 OUTCOME_WRITE_TIMEOUT_S = 10.0
 # After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s,
-# unless they are writing a Team's checkpoint).
+# unless they are writing a Team's checkpoint). A requested stop adds STOP_GRACE_S.
 OUTCOME_WAIT_TIMEOUT_S = 15.0
 # how long to wait for the other launchers' script digests before starting the job without comparing them
 SCRIPT_TIMEOUT_S = 10.0
 # how long a rank that has broken the process group may take to exit, so that its own exit code is reported
 DEPARTED_EXIT_TIMEOUT_S = 10.0
 FAILURE_KEY = "failed"
+STOP_KEY = "stop"  # is set when any launcher receives a terminating signal
+KILL_KEY = "kill"  # is set after a second Ctrl-C
 SOURCE_SUFFIXES = (".py", ".yaml", ".yml", ".toml")  # of the files in the working directory that a recipe has
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
 
@@ -208,9 +211,11 @@ class Launcher:
             {notice.node_rank: notice}
         )
         self._signals: deque[int] = deque()
+        self._was_signaled = False
         self._waiting = True  # until the ranks start, a terminating signal raises Interrupted
         self._formed: JobFormed
         self._poll_failure: Callable[[], bytes | None]  # returns the first failure on any machine, or None
+        self._poll_stop: Callable[[], bytes | None]
         self._cause = ""  # why the job failed; empty if it has not
         self._exit_code = 0
         self._outcome_deadline = math.inf
@@ -329,8 +334,9 @@ class Launcher:
         had_team = False
         query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
         shutdown = Shutdown(ranks, lambda: ranks.note_members(member_pids(self.runtime)) or had_team)
-        wait = KeyValueCall(op=KeyValueOp.GET, key=FAILURE_KEY, wait_s=1e9)
-        self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
+        self._poll_failure = self._key_value_async(KeyValueOp.GET, FAILURE_KEY)
+        self._poll_stop = self._key_value_async(KeyValueOp.GET, STOP_KEY)
+        poll_kill = self._key_value_async(KeyValueOp.GET, KILL_KEY)
         while ranks.running:
             ranks.output.forward(POLL_INTERVAL_S)
             while self._signals:
@@ -340,6 +346,10 @@ class Launcher:
                     self._on_interrupt(signum)
             if not self._cause and (self._check_local_failure(ranks) or self._check_remote_failure()):
                 shutdown.begin()
+            if self._poll_stop():
+                shutdown.request()
+            if poll_kill():
+                shutdown.hurry()
             shutdown.escalate()
             if not (had_team or self._cause) and time.monotonic() >= query_at:
                 had_team = ranks.note_members(member_pids(self.runtime))
@@ -348,7 +358,15 @@ class Launcher:
         if not self._cause:
             self._check_local_failure(ranks)
 
+    def _publish_signal(self, signum: int) -> None:
+        """Tell all launchers to give their ranks time to exit, or after a second Ctrl-C, to kill them."""
+        key = KILL_KEY if self._was_signaled and signum == signal.SIGINT else STOP_KEY
+        self._was_signaled = True
+        with suppress(FrogError):  # the signal may have ended the peer too
+            self._key_value_async(KeyValueOp.SET, key, b"1")
+
     def _on_interrupt(self, signum: int) -> None:
+        self._publish_signal(signum)
         self._exit_code = EXIT_INTERRUPTED
         self._fail(f"the launcher on {self._machine_name} received {signal.Signals(signum).name}")
 
@@ -466,7 +484,7 @@ class Launcher:
                 elif not isinstance(error, DeadlineExceeded):  # after a timeout, try again
                     missing_reason = str(error)
             now = time.monotonic()
-            if now >= self._outcome_deadline:
+            if now >= self._outcome_deadline + (STOP_GRACE_S if self._poll_stop() else 0.0):
                 missing_reason = "its launcher did not report an outcome in time"
             elif now >= report_at:
                 report_at = now + PROGRESS_INTERVAL_S
@@ -485,7 +503,8 @@ class Launcher:
         while self._signals:
             signum = self._signals.popleft()
             if signum in TERMINATING_SIGNALS and self._cause:
-                self._outcome_deadline = 0.0
+                self._publish_signal(signum)
+                self._outcome_deadline = -math.inf
             elif signum in TERMINATING_SIGNALS:
                 self._on_interrupt(signum)
 
@@ -494,6 +513,10 @@ class Launcher:
         peers = list(dict.fromkeys(PeerId(machine.peer) for machine in self._formed.participants))
         names = (f"end/{node_rank}/{number}" for number in itertools.count())
         return next(key for key in names if owner_of(key, peers) == self._formed.participants[node_rank].peer)
+
+    def _key_value_async(self, op: KeyValueOp, key: str, value: bytes = b"") -> Callable[[], bytes | None]:
+        call = KeyValueCall(op=op, key=key, value=value, wait_s=1e9)
+        return self.client.jobs.store_async(self._formed.round, call)
 
     def _key_value_call(self, op: KeyValueOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
         call = KeyValueCall(op=op, key=key, value=value, wait_s=wait_s)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
@@ -13,6 +14,7 @@ from types import FrameType
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.local_launcher.output import RankFiles, RankOutput, print_status
 from frogzmq.platform import children, processes, signals
+from frogzmq.text import format_ranks
 
 POLL_INTERVAL_S = 0.1
 
@@ -144,11 +146,13 @@ class RankProcesses:
         self.output.close()
 
 
-# after a failure or interrupt, ranks get this long to report their own error before SIGTERM
+# after a failure, ranks get this long to report their own error before SIGTERM
 EXIT_GRACE_S = 2.0
 TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
+STOP_GRACE_S = 30.0  # between the signal of a requested stop and SIGKILL, as under torchrun
 # A Team's members get this long to finish their step and write a checkpoint, before SIGKILL.
 CHECKPOINT_GRACE_S = 120.0
+KILL_REPORT = re.compile(r"Killed ranks? [\w ,]+ the stop\.")  # a worker quotes it in the job's status
 TERMINATING_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
 _FORWARDED_SIGNALS = (*TERMINATING_SIGNALS, *signals.USER_DEFINED)
 
@@ -181,30 +185,45 @@ class Shutdown:
         self._is_team = functools.cache(is_team)
         self._terminate_at = math.inf
         self._kill_at = math.inf
+        self._grace_s = TERMINATE_GRACE_S  # between the ranks' signal and SIGKILL
+        self._requested_at = math.inf
         self.was_signaled = False
 
     def forward(self, signum: int) -> None:
         """Send the ranks a signal that the launcher has received."""
         if signum in TERMINATING_SIGNALS:
-            self.begin()  # first, because members leave their team before their checkpoint is complete
-            if self._is_team():
-                self._terminate_at = math.inf  # after Ctrl-C, SIGTERM could cut off the checkpoint
-                if self.was_signaled and signum == signal.SIGINT:
-                    self._kill_at = min(self._kill_at, time.monotonic() + EXIT_GRACE_S)
-                elif not self.was_signaled and WORKER_JOB_VARIABLE not in environment():
-                    print_status(
-                        f"Waiting up to {CHECKPOINT_GRACE_S:g} s for the team's members to save a checkpoint "
-                        "and exit. Press Ctrl-C to end them now."
-                    )
+            self.request()  # first, because members leave their team before their checkpoint is complete
+            self._terminate_at = math.inf  # after Ctrl-C, SIGTERM could cut off a checkpoint
+            if not self.was_signaled:  # another machine may have asked earlier
+                self._kill_at = time.monotonic() + self._grace_s
+            if self.was_signaled and signum == signal.SIGINT:
+                self.hurry()
+            elif not self.was_signaled and WORKER_JOB_VARIABLE not in environment():
+                action = "the team's members to save a checkpoint and" if self._is_team() else "the ranks to"
+                print_status(
+                    f"Waiting up to {self._grace_s:g} s for {action} exit. Press Ctrl-C to end them now."
+                )
             self.was_signaled = True
         self._ranks.signal(signum)
 
     def begin(self) -> None:
         """Set the deadlines. Only the first call has an effect."""
         if self._kill_at == math.inf:
-            grace_s = CHECKPOINT_GRACE_S if self._is_team() else EXIT_GRACE_S + TERMINATE_GRACE_S
+            self._grace_s = CHECKPOINT_GRACE_S if self._is_team() else TERMINATE_GRACE_S
             self._terminate_at = time.monotonic() + EXIT_GRACE_S
-            self._kill_at = time.monotonic() + grace_s
+            self._kill_at = self._terminate_at + self._grace_s
+
+    def request(self) -> None:
+        """Allow the time of a requested stop, even if a failure that it has caused was noticed first."""
+        if self._requested_at == math.inf:
+            self.begin()
+            self._grace_s = CHECKPOINT_GRACE_S if self._is_team() else STOP_GRACE_S
+            self._requested_at = time.monotonic()
+            self._kill_at = self._requested_at + self._grace_s
+
+    def hurry(self) -> None:
+        """Stop waiting for checkpoints, after a second Ctrl-C."""
+        self._kill_at = min(self._kill_at, time.monotonic() + EXIT_GRACE_S)
 
     def escalate(self) -> None:
         """Send the signal whose deadline has passed, if any."""
@@ -212,6 +231,11 @@ class Shutdown:
         if now >= self._terminate_at:
             self._ranks.signal(signal.SIGTERM, by_launcher=True)
             self._terminate_at = math.inf
-            self._kill_at = max(self._kill_at, now + TERMINATE_GRACE_S)  # the launcher may have been paused
+            self._kill_at = now + self._grace_s
         elif now >= self._kill_at:
+            ranks = [process.rank for process in self._ranks.running]
             self._ranks.signal(signals.KILL, by_launcher=True)
+            self._kill_at = math.inf
+            if ranks and self._requested_at < math.inf:
+                waited_s = now - self._requested_at
+                print_status(f"Killed {format_ranks(ranks)}, still running {waited_s:.0f} s after the stop.")

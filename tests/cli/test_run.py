@@ -18,12 +18,15 @@ from support.waiting import wait_until
 
 from frogzmq.client.script import command_digest
 from frogzmq.compat import module_command
+from frogzmq.local_launcher.processes import STOP_GRACE_S
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.linux]
 
 SCRIPT = """
-import os, sys, time
+import os, signal, sys, time
 scenario, rank = sys.argv[1], int(os.environ["RANK"])
+if scenario == "saves" and rank == 3:  # it never finishes
+    signal.signal(signal.SIGTERM, lambda *_: print("saving"))
 print(scenario, "of", os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"])
 with open(f"{sys.argv[2]}/{scenario}.{rank}", "w") as file:
     file.write(str(os.getpid()))
@@ -31,7 +34,7 @@ if scenario == "fails" and rank == 3:
     while not all(os.path.exists(f"{sys.argv[2]}/fails.{other}") for other in range(3)):
         time.sleep(0.01)
     sys.exit(7)
-if scenario == "idle" or scenario == "fails" or (scenario == "late" and rank > 1):
+if scenario in ("idle", "fails", "saves") or (scenario == "late" and rank > 1):
     time.sleep(600)
 """
 
@@ -151,6 +154,19 @@ def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMach
     only_launcher.send_signal(signal.SIGINT)
     assert only_launcher.wait(60) == 130
     assert not list(cluster.directory.glob("never.*"))
+    cluster.wait_for_cleanup()
+
+
+@pytest.mark.integration
+def test_a_stop_and_a_second_ctrl_c_reach_the_other_machine(cluster: TwoMachines) -> None:
+    launchers = cluster.launch("saves")
+    cluster.wait_for_ranks("saves")
+    launchers[0].send_signal(signal.SIGINT)
+    wait_until(lambda: "[3] saving" in cluster.read_outputs()[1])
+    launchers[0].send_signal(signal.SIGINT)
+    assert [launcher.wait(90) for launcher in launchers] == [130, 1], cluster.read_outputs()
+    [waited_s] = re.findall(r"Killed rank 3, still running (\d+) s after", cluster.read_outputs()[1])
+    assert int(waited_s) < STOP_GRACE_S
     cluster.wait_for_cleanup()
 
 

@@ -71,7 +71,7 @@ def note_members(ranks, pids, note=processes.RankProcesses.note_members):
     return found
 
 processes.RankProcesses.note_members = note_members
-processes.EXIT_GRACE_S = processes.TERMINATE_GRACE_S = 0.1
+processes.EXIT_GRACE_S = processes.TERMINATE_GRACE_S = processes.STOP_GRACE_S = 0.1
 queries.QUERY_TIMEOUT_S = 60.0
 processes.CHECKPOINT_GRACE_S = {grace_s}
 main.app()

@@ -15,6 +15,7 @@ from frogzmq.client.launches import read_report
 from frogzmq.errors import FrogError
 from frogzmq.files import Disk, describe_os_error, disk_of
 from frogzmq.keys.keys import peer_id_of
+from frogzmq.local_launcher.processes import KILL_REPORT
 from frogzmq.remote.worker import failure_cause, lifecycle, spare_space
 from frogzmq.remote.worker.discovery import SizeMonitor
 from frogzmq.remote.worker.exports import Export
@@ -325,8 +326,9 @@ class Job:
                 self._processes.kill()
             case Effect.COLLECT:
                 self._watch_disk()
+                kills = KILL_REPORT.findall(self._log_tail().decode(errors="replace"))[:1]
                 self._context.in_background(
-                    self._collect, lambda error: self.post(lifecycle.Collected(error))
+                    self._collect, lambda error: self.post(lifecycle.Collected(" ".join([*kills, error])))
                 )
 
     def _find_team(self) -> None:

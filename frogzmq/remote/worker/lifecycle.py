@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple, TypeAlias
 
+from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.wire.launch import JobState, exit_text
 
 LEAVE_GRACE_S = 8.0  # between SIGTERM and SIGKILL if the owner wants the machine back
@@ -253,6 +254,8 @@ class Lifecycle:
             return []
         is_cut_short = self.outcome == Outcome(JobState.FAILED, self.shortage)
         self.exit_code = None if is_cut_short else event.code
+        if self.is_interrupted and self.exit_code:  # the kill after a pause is not the script's failure
+            self.exit_code = EXIT_INTERRUPTED
         if event.code == 0:
             return self._collect(self.outcome or Outcome(JobState.FINISHED, ""))
         reason = event.error or exit_text(event.code)

@@ -60,6 +60,14 @@ def test_a_shortage_ends_only_processes_that_wait_for_other_machines():
         assert (machine.outcome, machine.exit_code) == ((JobState.FAILED, "Too few."), None)
 
 
+def test_a_kill_after_a_pause_is_not_reported_as_the_exit_code_of_the_script():
+    machine = running(elastic=False)
+    machine.handle(PAUSE, 10)
+    assert machine.handle(PAUSE, 10 + lifecycle.LEAVE_GRACE_S) == [Effect.KILL]
+    machine.handle(Exited(137), 20)
+    assert machine.exit_code == 130
+
+
 def test_a_pause_kills_after_its_grace_period_and_shortens_that_of_a_stop():
     for first in (PAUSE, Stop("stop", lifecycle.STOP_GRACE_S)):
         machine = running()
