@@ -69,7 +69,8 @@ def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool
     """Return whether a local process whose pid ``is_relevant`` is in a team or waits in a rendezvous.
 
     A member counts from the start of its training loop until its last step, also while it waits for the
-    minimum number of machines. The result is False if the peer does not answer.
+    minimum number of machines. The result is False if the peer does not answer, and once a fixed job's
+    launchers have met, because they notice the loss of a machine themselves.
     """
     try:
         snapshot = peer_snapshot(runtime)
@@ -77,4 +78,5 @@ def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool
         return False
     done = {member.pid for member in snapshot.local_members() if member.is_present and member.is_done}
     pids = snapshot.local_pids(ParticipantState.WAITING, ParticipantState.MEMBER)
-    return any(is_relevant(pid) for pid in pids - done)
+    has_met = any(is_relevant(pid) for pid in snapshot.local_pids(ParticipantState.RUNNING) - pids)
+    return not has_met and any(is_relevant(pid) for pid in pids - done)

@@ -120,3 +120,17 @@ def test_which_processes_need_other_machines(peers, tmp_path, is_member):
         assert needs_other_machines(alpha, is_mine) != is_member
     wait_until(lambda: not needs_other_machines(alpha, is_mine))
     assert not needs_other_machines(tmp_path / "no peer", is_mine)
+
+
+def test_a_team_in_a_fixed_job_that_has_started_is_left_to_its_launcher(peers):
+    script = f"""
+import os, sys, types
+sys.path.append({os.fspath(ROOT / "tests")!r})
+from support.fake_members import FakeMember
+from frogzmq.local_launcher.queries import needs_other_machines
+member = FakeMember(types.SimpleNamespace(runtime_dir=None), "mine")
+member.client.peek()
+assert needs_other_machines(None, lambda pid: pid == os.getpid())
+assert not needs_other_machines(None, lambda pid: pid in (os.getpid(), os.getppid()))
+"""
+    assert run(peers[0], script, max_nodes=None) == 0

@@ -169,7 +169,7 @@ class Machine(VirtualWorker):
             self._schedule.record(peer, asked_at, has_worker=isinstance(result, PollReply))
             if isinstance(result, PollReply | ServiceUnavailable):
                 replies[peer] = result if isinstance(result, PollReply) else PollReply(jobs=[])
-        self.poller.end(replies, asked_at)
+        self.poller.end(replies, asked_at, slow=results.keys() - replies.keys())
         for reply in replies.values():
             self.world.on_reply(self, reply)
         self._is_polling = False

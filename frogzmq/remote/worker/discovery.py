@@ -16,6 +16,7 @@ from frogzmq.wire.runs import LoopState, TrainingReport
 
 POLL_INTERVAL_S = 2.0
 MAX_BACKOFF_S = 60.0
+LOST_AFTER_S = 90.0  # how long a fixed job whose ranks have not met waits for an absent worker
 MAX_POLLED = 16  # per poll, besides the workers and keepers of this worker's jobs
 
 Replies: TypeAlias = Mapping[PeerId, Mapping[str, KnownJob]]
@@ -130,6 +131,7 @@ class SizeMonitor:
         self._states: dict[PeerId, JobState] = {}
         self._answered: set[PeerId] = set()
         self._short_since = math.inf
+        self._missing_since: dict[PeerId, float] = {}
 
     def shortage(
         self, spec: JobSpec, states: Mapping[PeerId, JobState], me: PeerId, names: Mapping[PeerId, str]
@@ -147,6 +149,21 @@ class SizeMonitor:
         return (
             f"The job needs {spec.min_nodes} machines, but only {count} can still run it, because it has "
             f"ended on {join_names(names.get(peer, peer) for peer in lost)}."
+        )
+
+    def loss(self, spec: JobSpec, alive: Collection[PeerId], names: Mapping[PeerId, str], now: float) -> str:
+        """Return why a fixed job stops waiting for its ranks to meet, if so. Call ``shortage`` first."""
+        if spec.elastic or JobState.FINISHED in self._states.values():
+            return ""
+        ended = {peer for peer, state in self._states.items() if state.is_final}  # as after a reboot
+        missing = [peer for peer in spec.workers if peer not in alive or peer in ended]
+        self._missing_since = {peer: self._missing_since.get(peer, now) for peer in missing}
+        lost = [names.get(peer, peer) for peer in missing if now >= self._missing_since[peer] + LOST_AFTER_S]
+        if not lost:
+            return ""
+        return (
+            f"The job lost {join_names(lost)} before its ranks had met. Check the network and "
+            "`frogzmq worker status` there, and launch it again, or choose other machines with --on."
         )
 
     def overdue(

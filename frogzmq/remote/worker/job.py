@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -333,7 +333,7 @@ class Job:
 
     def _find_team(self) -> None:
         if is_in_team(self._context.resources.runtime_dir, self.directory):
-            self.post(lifecycle.TooFewMachines(self.lifecycle.shortage, is_waiting=True))
+            self.post(replace(self.lifecycle.shortage, is_waiting=True))
 
     def _stop_team(self) -> None:
         if not stop_team(self._context.resources.runtime_dir, self.directory, self.lifecycle.stop_requester):

@@ -104,6 +104,7 @@ class TooFewMachines:
 
     reason: str
     is_waiting: bool = False
+    is_loss: bool = False  # a worker is gone, so neither the job nor this worker is to blame
 
 
 @dataclass(frozen=True)
@@ -132,9 +133,9 @@ class Lifecycle:
     Attributes:
         outcome: How the job ends. It is set from ``Phase.STOPPING`` on.
         exit_code: That of the processes, unless they exited because of a pause or a shortage.
-        shortage: Why the job cannot reach its minimum size; empty if it can.
+        shortage: Why the job cannot reach its minimum size. The reason is empty if it can.
         stop_requester: The name of the machine that has asked the team to stop, if any.
-        is_interrupted: Whether it fails because of a pause or a restart of the worker.
+        is_interrupted: Whether it fails because of a pause, a restart of the worker or the loss of another.
         has_timed_out: Whether its time limit has stopped it.
         run_s: How long its processes have run since the worker started.
     """
@@ -147,7 +148,7 @@ class Lifecycle:
         self.exit_code: int | None = None
         self.unavailable = ""
         self.stop_requester = ""
-        self.shortage = ""
+        self.shortage = TooFewMachines("")
         self.is_interrupted = False
         self.has_timed_out = False
         self.run_s = 0.0
@@ -252,7 +253,7 @@ class Lifecycle:
                 return self._check(now, RESUME_CHECK_S)
             self._enter(Phase.HELD)
             return []
-        is_cut_short = self.outcome == Outcome(JobState.FAILED, self.shortage)
+        is_cut_short = self.outcome == Outcome(JobState.FAILED, self.shortage.reason)
         self.exit_code = None if is_cut_short else event.code
         if self.is_interrupted and self.exit_code:  # the kill after a pause is not the script's failure
             self.exit_code = EXIT_INTERRUPTED
@@ -300,9 +301,10 @@ class Lifecycle:
         """End the job, unless its script has left the training loop and may be saving the model."""
         if self.outcome is not None:
             return []
-        self.shortage = event.reason
+        self.shortage = event
         if self.phase is Phase.RUNNING and not event.is_waiting:
             return [Effect.FIND_TEAM]
+        self.is_interrupted = event.is_loss
         return self._end(Outcome(JobState.FAILED, event.reason), now + STOP_GRACE_S)
 
     def _on_collected(self, event: Collected, now: float) -> list[Effect]:

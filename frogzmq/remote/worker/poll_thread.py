@@ -87,7 +87,7 @@ class PollThread:
                 replies[peer] = result
             elif isinstance(result, ServiceUnavailable):
                 replies[peer] = PollReply(jobs=[])
-        self._poller.end(replies, asked_at)
+        self._poller.end(replies, asked_at, slow=set(peers) - replies.keys())
 
     def _note_links(self, snapshot: PeerSnapshot) -> None:
         tried = [link for link in snapshot.links if link.peer and (link.tried or link.state != State.DIALING)]

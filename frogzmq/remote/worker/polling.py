@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from itertools import islice
 
@@ -134,8 +134,13 @@ class Poller:
         is_available = not (worker.unavailable() or worker.draining() or self._no_space or self._joining)
         return is_available and worker.fits(spec.gpus) and worker.occupancy.best_devices(spec) is not None
 
-    def end(self, replies: Mapping[PeerId, PollReply], asked_at: float) -> None:
-        """Act on the replies to a request that was sent after ``asked_at``."""
+    def end(
+        self, replies: Mapping[PeerId, PollReply], asked_at: float, slow: Collection[PeerId] = ()
+    ) -> None:
+        """Act on the replies to a request that was sent after ``asked_at``.
+
+        ``slow`` machines are connected but have not replied, as when a download saturates their link.
+        """
         worker = self._worker
         worker.tick()  # so that it takes no job after a pause or a denial
         with worker.context.changed:
@@ -147,12 +152,14 @@ class Poller:
         if has_assignment or any(row.launch for reply in replies.values() for row in reply.jobs):
             self._no_space = self._storage.no_space(worker.name)
         reports = {peer: {row.id: row for row in reply.jobs} for peer, reply in replies.items()}
+        # A machine without a worker is represented by an empty reply.
+        alive = {peer for peer, reply in answers.items() if reply.working is not None} | set(slow)
         with worker.context.changed:
             for reply in replies.values():
                 for row in reply.jobs:
                     self._pass_stop(row.id, row.stop)
             for job in worker.active:
-                self._report(job, reports, asked_at)
+                self._report(job, reports, alive, asked_at)
             for keeper, reply in answers.items():
                 self._claims.on_answer(keeper, self._follow(keeper, reply))
             self._join(reports)
@@ -186,12 +193,14 @@ class Poller:
             self._worker.stop(stop, sealed)
         return stop is not None
 
-    def _report(self, job: Job, reports: discovery.Replies, asked_at: float) -> None:
+    def _report(self, job: Job, reports: discovery.Replies, alive: set[PeerId], asked_at: float) -> None:
         spec, me, names = job.record.spec, self._worker.peer, self._worker.names
         states = discovery.states_of(spec, reports)
         shortage = job.size_monitor.shortage(spec, states, me, names)
         if shortage := shortage or job.size_monitor.overdue(spec, reports, me, names, asked_at):
             job.post(lifecycle.TooFewMachines(shortage))
+        elif loss := job.size_monitor.loss(spec, alive, names, asked_at):
+            job.post(lifecycle.TooFewMachines(loss, is_loss=True))
         if spec.elastic and (finisher := discovery.finished_without(spec, reports, me, job.training)):
             reason = lifecycle.finished_elsewhere(names.get(finisher, finisher))
             job.post(lifecycle.Stop(reason, lifecycle.STOP_GRACE_S))
