@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 
 from frogzmq.client.launches import combine_reports, last_warning
@@ -49,7 +50,8 @@ def summarize(subject: str, job: Job, ending: Ending) -> list[str]:
         headline += f" on {join_names(machine.name for machine in as_expected)}"
     headline += "." if ending is Ending.UNKNOWN else _describe_progress(job.furthest)
     reasons = [_detail_of(job.known[machine]) for machine in as_expected] if machines else [job.reason]
-    headline = " ".join(filter(None, [headline, *dict.fromkeys(map(as_sentence, reasons))]))
+    sentences = (sentence for reason in reasons for sentence in re.split(r"(?<=\.) ", as_sentence(reason)))
+    headline = " ".join(filter(None, [headline, *dict.fromkeys(sentences)]))
     others = [machine for machine in machines if machine not in as_expected]
     width = max((len(machine.name) for machine in others), default=0)
     return [headline, *(f"  {machine.name:<{width}}  {_describe_end(job, machine)}" for machine in others)]
