@@ -125,6 +125,10 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "The absolute path of a sweep line's output directory, if it has one. Workers set this.",
         "none",
     ),
+    "FROGZMQ_SYNC_OUTPUT": (
+        "The output directory of a job with `--sync-output`, as a relative path. Workers set this.",
+        "none",
+    ),
     "FROGZMQ_RESTARTED": (
         "Workers set this to `1` when they start a job again after a pause or a crash. Teams then "
         "resume from the checkpoints that this job has saved.",

@@ -116,7 +116,7 @@ def peer(
 class RunCommand(SectionedCommand):
     sections: ClassVar = {
         "Define the job": ("--nnodes", "--nproc-per-node", "--module", "--job", "--node-rank", "--timeout"),
-        "Launch on workers": ("--on", "--share", "--output", "--env", "--detach"),
+        "Launch on workers": ("--on", "--share", "--output", "--sync-output", "--env", "--detach"),
         "Run an unedited program": ("--team", "--as-backend", "--seed"),
         "Save, resume and recover": (
             "--resume",
@@ -210,6 +210,7 @@ def run(  # noqa: PLR0913  one parameter per option
     on: options.Workers = None,
     share: options.Shares = None,
     output: options.OutputDir = None,
+    sync_output: options.SyncOutput = False,
     env: options.Variables = None,
     detach: options.Detach = False,
     max_restarts: options.MaxRestarts = None,
@@ -278,11 +279,13 @@ def run(  # noqa: PLR0913  one parameter per option
             retries=retries or 0,
             time_limit_s=options.read_duration("--time-limit", time_limit),
             gpu_memory_bytes=options.read_gpu_memory(gpu_memory),
+            sync_output=sync_output,
         )
         raise typer.Exit(launch(line, how))
     given: dict[str, object] = {
         "--share": share,
         "--output": output,
+        "--sync-output": sync_output,
         "--env": env,
         "--detach": detach,
         "--queue": queue,

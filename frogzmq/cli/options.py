@@ -79,6 +79,14 @@ Detach = Annotated[
         "--detach", help="With --on: return once the workers have all files, and leave the job running."
     ),
 ]
+SyncOutput = Annotated[
+    bool,
+    typer.Option(
+        "--sync-output",
+        help="With --on: give every machine the others' changes to the --output directory after each barrier "
+        "and each torch.distributed.checkpoint.save, for DDP and FSDP programs that expect a shared disk.",
+    ),
+]
 Queue = Annotated[
     bool,
     typer.Option(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
 from functools import wraps
 from inspect import signature
@@ -13,7 +12,7 @@ from frogzmq.backend import NAME, lone_ranks
 from frogzmq.backend.register import register
 from frogzmq.programs import accelerate
 from frogzmq.programs.best_model import patch_trainer
-from frogzmq.programs.imports import Patch
+from frogzmq.programs.imports import Patch, replace_in_torch
 from frogzmq.programs.refusals import refuse
 
 # The options are the other backend's. With a device, torch would split groups in a way that only NCCL can.
@@ -61,16 +60,9 @@ def _refuse_lone_rank() -> None:
 
 
 def _patch_torch(torch: Any) -> None:
-    """Replace the functions wherever torch has imported them, as it has in ``device_mesh``."""
     register()  # autoloading may be turned off
-    c10d = torch.distributed.distributed_c10d
-    modules = [module for name, module in sys.modules.items() if name.startswith("torch.distributed")]
-    for name in ("init_process_group", "_new_group_with_tag"):
-        stock = getattr(c10d, name)
-        replacement = _with_frogzmq(stock)
-        for module in modules:
-            if vars(module).get(name) is stock:
-                setattr(module, name, replacement)
+    replace_in_torch("init_process_group", _with_frogzmq)
+    replace_in_torch("_new_group_with_tag", _with_frogzmq)
     lone_ranks.watch(_refuse_lone_rank)
 
 

@@ -11,14 +11,23 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
+from frogzmq.programs.hooks import SYNC_OUTPUT_VARIABLE
+
 logger = logging.getLogger(__name__)
 
 
-def _is_in_job_directory(path: str) -> bool:
+def _is_private(path: str) -> bool:
     """Return whether a path is known to be this machine's own. In a shared one, the saves would collide."""
-    from frogzmq.config import WORKER_JOB_VARIABLE
+    from frogzmq.config import JOB_WORK_DIRECTORY, WORKER_JOB_VARIABLE
 
     job = os.environ.get(WORKER_JOB_VARIABLE)
+    synchronized = os.environ.get(SYNC_OUTPUT_VARIABLE)
+    if (
+        job
+        and synchronized
+        and Path(path).resolve().is_relative_to(Path(job, JOB_WORK_DIRECTORY, synchronized).resolve())
+    ):
+        return False
     return job is not None and Path(path).resolve().is_relative_to(Path(job).resolve())
 
 
@@ -43,7 +52,7 @@ def patch_trainer(module: Any) -> None:
         is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
         if not trainer.args.load_best_model_at_end or is_sharded:
             return stock_train(trainer, *args, **kwargs)
-        if _is_in_job_directory(trainer.args.output_dir):
+        if _is_private(trainer.args.output_dir):
             trainer.args.save_on_each_node = True
         output = stock_train(trainer, *args, **kwargs)
         _warn_if_best_is_missing(trainer)

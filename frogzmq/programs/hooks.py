@@ -12,6 +12,7 @@ from frogzmq.errors import ConfigError
 
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"
 STARTS_VARIABLE = "FROGZMQ_STARTS"
+SYNC_OUTPUT_VARIABLE = "FROGZMQ_SYNC_OUTPUT"
 
 
 class Hooks(NamedTuple):
@@ -47,5 +48,10 @@ class Hooks(NamedTuple):
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """Return what must be added to ``env`` for a process and its children to install the hooks."""
-        search_path = [os.fspath(Path(__file__).with_name("startup")), env.get("PYTHONPATH", "")]
-        return {HOOKS_VARIABLE: self.encode(), "PYTHONPATH": os.pathsep.join(filter(None, search_path))}
+        return {HOOKS_VARIABLE: self.encode(), "PYTHONPATH": startup_path(env)}
+
+
+def startup_path(env: Mapping[str, str]) -> str:
+    """Return the ``PYTHONPATH`` with which Python runs our ``sitecustomize``."""
+    search_path = [os.fspath(Path(__file__).with_name("startup")), env.get("PYTHONPATH", "")]
+    return os.pathsep.join(filter(None, search_path))

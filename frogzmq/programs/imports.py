@@ -50,3 +50,12 @@ def patch_after_import(patches: Mapping[str, Patch]) -> None:
     for name, patch in patches.items():
         if name in sys.modules:
             patch(sys.modules[name])
+
+
+def replace_in_torch(name: str, wrap: Callable[[Any], object]) -> None:
+    """Wrap a function of ``distributed_c10d`` wherever torch has imported it, as in ``device_mesh``."""
+    stock = getattr(sys.modules["torch.distributed.distributed_c10d"], name)
+    replacement = wrap(stock)
+    for module_name, module in list(sys.modules.items()):
+        if module_name.startswith("torch.distributed") and vars(module).get(name) is stock:
+            setattr(module, name, replacement)

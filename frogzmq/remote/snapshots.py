@@ -29,11 +29,12 @@ from frogzmq.platform.files import create_link
 from frogzmq.store import listing
 from frogzmq.store.checkout import list_files
 from frogzmq.store.disk import Store
-from frogzmq.store.importing import PACK_BYTES, absolute_path, add_bytes, add_scan
+from frogzmq.store.importing import PACK_BYTES, absolute_path, add_bytes, add_chunks, add_scan
 from frogzmq.store.listing import FileEntry
 from frogzmq.store.scanning import Scan
 from frogzmq.store.spans import COARSE_TICK_NS
 from frogzmq.wire.content import MAX_INDEX_BYTES
+from frogzmq.wire.outputs import OutputEntry
 
 FORMAT = 1
 PERMISSIONS = 0o777
@@ -65,18 +66,37 @@ def add_snapshot(
     progress: Callable[[int, int], None] | None = None,
 ) -> Snapshot:
     """Add what a scan has found, without announcing it. ``links`` are added to those of the scan."""
-    commit = partial(store.commit, announce=False)
-    content, found = add_scan(
-        store, found, partial(commit, name=name), copy=copy, pack_bytes=pack_bytes, progress=progress
-    )
+    commit = partial(store.commit, name=name, announce=False)
+    content, found = add_scan(store, found, commit, copy=copy, pack_bytes=pack_bytes, progress=progress)
     rows = [(found.info.st_mtime_ns, found.info.st_mode)] if content.kind == "directory" else []
     rows += [(source.state.mtime_ns, source.mode) for source in found.sources]
+    return _add_attributes(store, content.digest, rows, {**found.links, **(links or {})}, name)
+
+
+def add_entries(store: Store, entries: Mapping[str, OutputEntry], name: str) -> Snapshot:
+    """Add a directory that ``--sync-output`` has recorded. Raises ``MissingChunks``."""
+    links = {path: entry.target for path, entry in entries.items() if entry.kind == "link"}
+    root = entries.get("") or OutputEntry(kind="directory", mode=PERMISSIONS)
+    items = {path: entries[path] for path in sorted(entries.keys() - {"", *links}, key=listing.sort_key)}
+    listed = [
+        FileEntry(path, item.size, is_directory=item.kind == "directory") for path, item in items.items()
+    ]
+    content = add_chunks(store, listed, [chunk for item in items.values() for chunk in item.chunks], name)
+    rows = [(item.mtime_ns, item.mode) for item in (root, *items.values())]
+    return _add_attributes(store, content.digest, rows, links, name)
+
+
+def _add_attributes(
+    store: Store, content: str, rows: list[tuple[int, int]], links: dict[str, str], name: str
+) -> Snapshot:
     records = (_RECORD.pack(min(max(time, 0), _MAX_TIME_NS), mode & PERMISSIONS) for time, mode in rows)
-    targets = json.dumps({**found.links, **(links or {})}, sort_keys=True).encode()
+    targets = json.dumps(links, sort_keys=True).encode()
     data = b"".join([_HEADER.pack(_MAGIC, FORMAT, len(rows)), *records, targets])
-    with store.hold(content.digest):
-        attributes = add_bytes(store, data, partial(commit, name=f"attributes of {name}"))
-    return Snapshot(content.digest, attributes.digest)
+    with store.hold(content):
+        attributes = add_bytes(
+            store, data, partial(store.commit, name=f"attributes of {name}", announce=False)
+        )
+    return Snapshot(content, attributes.digest)
 
 
 @dataclass

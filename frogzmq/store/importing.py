@@ -93,7 +93,7 @@ def add_scan(
         if attempt:
             found = scan(found.scope, store.private_dirs, log.debug)
         files = [source for source in found.sources if not source.entry.is_directory]
-        _let_timestamps_settle(files)
+        let_timestamps_settle(files)
         try:
             with store.hold(holds.IMPORT):
                 manifest = _add(store, found, _pieces(root, files, pack_bytes), copy, progress)
@@ -141,21 +141,42 @@ def _add(
     for ref in _hash(store, pieces):
         data.append(ref)
         advance(ref.size)
-    index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(source.entry for source in sources)]
-    kind: ContentKind = "file" if sources and not sources[0].entry.path else "directory"
+    return _write(store, [source.entry for source in sources], data, copy, advance)
+
+
+def add_chunks(
+    store: Store, entries: Sequence[FileEntry], data: list[ChunkRef], name: str
+) -> ContentManifest:
+    """Add unannounced content whose data the store already has, as a copy. Raises ``MissingChunks``."""
+    manifest = _write(store, entries, data, True, lambda size: None)
+    store.commit(manifest, name=name, announce=False)
+    return manifest
+
+
+def _write(
+    store: Store,
+    entries: Sequence[FileEntry],
+    data: list[ChunkRef],
+    copy: bool,
+    advance: Callable[[int], None],
+) -> ContentManifest:
+    index = [(ChunkRef.of(chunk), chunk) for chunk in listing.encode(entries)]
+    kind: ContentKind = "file" if entries and not entries[0].path else "directory"
     manifest, _ = build_manifest(kind, [ref for ref, _ in index], data)
     with store.writing(manifest, copy=copy):
         for ref, chunk in index:
             store.ensure_owned(ref, chunk)
         if copy:
+            missing = set(store.missing(data, owned=True))
             for ref in data:
-                if store.missing([ref], owned=True):
+                if ref in missing:
+                    missing.remove(ref)
                     store.write_chunk(ref.digest, store.require_chunk(manifest, ref))
                 advance(ref.size)
     return manifest
 
 
-def _let_timestamps_settle(sources: Sequence[Source]) -> None:
+def let_timestamps_settle(sources: Sequence[Source]) -> None:
     """Wait briefly after a very recent write, so that any further write changes the file's timestamps."""
     now_ns = time.time_ns()
     wait_ns = max((source.state.unsettled_ns(now_ns) for source in sources), default=0)

@@ -129,6 +129,7 @@ class JobSpec(WireModel):
     gpu_memory_bytes: U63 | None = None  #: The free memory that each of its accelerators needs.
     choice: RunChoice = Field(default=RunChoice.DEFAULT, strict=False)
     recipe: Recipe = Field(default={})  #: The digests of its files. Its workers add that of its arguments.
+    sync_output: bool = False  #: Whether the machines exchange their changes to ``output`` at barriers.
 
     @property
     def full_name(self) -> str:
@@ -491,6 +492,15 @@ class Done(WireModel):
     """The reply to a request that has no result."""
 
 
+class SyncPoint(WireModel):
+    """The last snapshot that a job with ``sync_output`` has synchronized, in the worker's store."""
+
+    number: U63  #: A later one has a higher number.
+    content: HexDigest
+    attributes: HexDigest
+    is_interrupted: bool  #: Whether the job lost this worker, or ended during a save or a synchronization.
+
+
 class FilesReply(WireModel):
     """A job's files in the worker's store. Without ``content``, the worker is still reading them."""
 
@@ -499,6 +509,7 @@ class FilesReply(WireModel):
     done_bytes: U63 = 0
     total_bytes: U63 = 0
     omitted: Text = ""  #: Sentences about files that cannot be sent; empty if there are none.
+    synchronized: SyncPoint | None = None
 
 
 class WorkerStatus(WireModel):

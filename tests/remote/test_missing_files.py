@@ -3,7 +3,7 @@
 import pytest
 from support.environments import write_files
 
-from frogzmq.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure
+from frogzmq.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure, suggest_sync_output
 from frogzmq.remote.launcher.records import ProjectRecord
 
 IGNORES = "lib/\n/data/*\n*.so\n_version.py\nwandb/\n*.pt\nshared/\n"
@@ -72,3 +72,22 @@ def test_only_the_last_errors_are_explained(root):
     write_files(root, dict.fromkeys(names, ""))
     messages = explain(root, "\n".join(f"{MISSING}'{name}'" for name in names))
     assert [message.split()[0] for message in messages] == names[::-1][:MAX_EXPLANATIONS]
+
+
+@pytest.mark.parametrize(
+    ("output", "is_suggested"),
+    [
+        (f"{MISSING}'./out/best.pt'", True),
+        (f"FileNotFoundError: Checkpoint file not found: /s/worker/jobs/{'a' * 12}/work/out/a.ckpt", True),
+        ("RuntimeError: Parent directory out does not exist.", True),
+        ("OSError: Error no file named model.safetensors found in directory out/final.", True),
+        ("ValueError: Can't find a valid checkpoint at out/checkpoint-10", True),
+        (f"{MISSING}'outer/best.pt'", False),
+        ("Saved out/best.pt\nRuntimeError: CUDA out of memory.", False),
+    ],
+)
+def test_a_missing_result_suggests_synchronization_unless_the_job_has_it(root, output, is_suggested):
+    record = ProjectRecord(root=str(root), search_path=[], shipped_apart=["out"])
+    assert len(suggest_sync_output(record, "out", output)) == is_suggested
+    record.sync_output = True
+    assert not suggest_sync_output(record, "out", output)

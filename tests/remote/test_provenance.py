@@ -138,3 +138,16 @@ def test_a_file_name_that_is_not_utf8_causes_no_internal_error(project):
     project.edit(os.fsdecode(b"caf\xe9.py"))
     with suppress(ConfigError):
         project.run()
+
+
+def test_a_launch_warns_until_the_user_has_replaced_a_file_whose_new_version_was_held_back(project):
+    project.run()
+    record = project.records.delivery(project.root / "out")
+    record.outdated = {"model": record.files["model"].digest}
+    project.records.save_delivery(project.root / "out", record)
+    [warning] = project.run()
+    assert "ships the older versions of model" in warning
+    assert f"job={record.job}" in warning
+    project.records.save_delivery(project.root / "out", record)
+    project.edit("out/model")
+    assert not project.run()

@@ -10,7 +10,7 @@ def _install_hooks() -> None:
     if find_spec("frogzmq") is None:  # the program may also start a tool that has another interpreter
         return
     from frogzmq.programs import backend, team
-    from frogzmq.programs.hooks import HOOKS_VARIABLE, Hooks
+    from frogzmq.programs.hooks import HOOKS_VARIABLE, SYNC_OUTPUT_VARIABLE, Hooks
     from frogzmq.programs.imports import patch_after_import
     from frogzmq.programs.refusals import refuse_torchrun
 
@@ -18,6 +18,10 @@ def _install_hooks() -> None:
         hooks = Hooks.decode(text)
         patches = team.patches(hooks) if hooks.mode == "team" else backend.PATCHES
         patch_after_import({"torch.distributed.launcher.api": refuse_torchrun, **patches})
+    if SYNC_OUTPUT_VARIABLE in os.environ:
+        from frogzmq.programs.output_sync.patches import PATCHES
+
+        patch_after_import(PATCHES)
 
 
 def _run_hidden_module() -> None:

@@ -19,6 +19,7 @@ from frogzmq.remote.project import OTHER_VERSIONS, is_left_out, is_never_shipped
 from frogzmq.text import plural
 
 _JOB_PREFIX = "job="  # of the other versions that are never deleted; no machine's directory has it
+REPLACED = "files=replaced"  # beside the machines' directories
 
 
 class Destination:
@@ -43,7 +44,7 @@ class Destination:
 
     def read(self, versions: Iterable[Version], delivered: Mapping[str, Fingerprint]) -> dict[str, LocalFile]:
         """Return the local files that a merge of ``versions`` could affect."""
-        paths = {path for version in versions for path in version.files}
+        paths = {path for version in versions for path in (*version.files, *version.synchronized)}
         for prefix in checkpoint_directories([*paths, *self._shipped, *delivered]):
             paths |= {f"{prefix}{file.name}" for file in (self._directory / prefix).glob("step-*")}
             paths |= {f"{prefix}chunks/{file.name}" for file in (self._directory / prefix).glob("chunks/*")}
@@ -179,15 +180,29 @@ class Destination:
                 unseen.append(path)
         if {*merge.deletions, *(choice.path for choice in merge.writes)}.isdisjoint(unseen):
             return
-        root = self._make_other_versions() / _job_directory(job)
-        for path in unseen:
+        self._copy(unseen, self._make_other_versions() / _job_directory(job))
+        self._report(
+            f"warning: These results replace those of job {job}, which this job did not start from. A copy "
+            f"is in {job_versions(self._name, job)}."
+        )
+
+    def keep_replaced(self, merge: Merge, job: str) -> bool:
+        """Keep the shipped files that the merge would replace or delete. Return whether there are any."""
+        paths = {*merge.deletions, *(choice.path for choice in merge.writes)} & self._local.keys()
+        paths = {
+            path
+            for path in paths & self._shipped.keys()
+            if self._local[path].digest == self._shipped[path].digest
+        }
+        if paths:
+            self._copy(paths, self._make_other_versions() / _job_directory(job) / REPLACED)
+        return bool(paths)
+
+    def _copy(self, paths: Iterable[str], root: Path) -> None:
+        for path in paths:
             (root / path).parent.mkdir(parents=True, exist_ok=True)
             files.remove(root / path)
             shutil.copy2(self._directory / path, root / path, follow_symlinks=False)
-        self._report(
-            f"warning: These results replace those of job {job}, which this job did not start from. A copy "
-            f"is in {os.path.join(self._name, OTHER_VERSIONS, root.name)}."
-        )
 
     def move_out(self, delivered: Mapping[str, Fingerprint], attempt: str) -> None:
         """Set aside what another attempt of the job has delivered, unless the user has changed it."""
@@ -201,7 +216,7 @@ class Destination:
         self._local.clear()
         self._report(
             f"{self._name} had the files of another attempt. They are now in "
-            f"{os.path.join(self._name, OTHER_VERSIONS, root.name)}."
+            f"{job_versions(self._name, attempt)}."
         )
 
     def _make_other_versions(self) -> Path:
@@ -222,10 +237,11 @@ class Destination:
 
     def set_aside(self, merge: Merge, staged: Staged, comparison: Comparison, lasting_for: str) -> None:
         """Keep the versions that were not stored in place: permanently, if ``lasting_for`` names the job."""
-        if not merge.differing and not merge.conflicts:
+        choices = [*merge.differing, *merge.conflicts, *merge.held_back]
+        if not choices:
             return
         root = self._make_other_versions() / (_job_directory(lasting_for) if lasting_for else "")
-        for choice in (*merge.differing, *merge.conflicts):
+        for choice in choices:
             _move(staged[choice.path, choice.digest], root / _safe_name(choice.machine) / choice.path)
         where = os.path.join(self._name, root.relative_to(self._directory))
         where += "" if lasting_for else " until the next results arrive"
@@ -237,6 +253,11 @@ class Destination:
             )
         for message in comparison.describe_differences(where):
             self._report(message)
+
+
+def job_versions(directory: str, job: str) -> str:
+    """Return where an output directory keeps the other versions of a job's files."""
+    return os.path.join(directory, OTHER_VERSIONS, _job_directory(job))
 
 
 def _count_results(paths: Iterable[str]) -> int:

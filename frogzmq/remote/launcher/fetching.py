@@ -127,7 +127,7 @@ class Fetch:
             if not replies:
                 return {}, False
             offers = [
-                Offer(machine, Snapshot(reply.content, reply.attributes))
+                Offer(machine, Snapshot(reply.content, reply.attributes), reply.synchronized)
                 for machine, reply in replies.items()
             ]
             with Store.of_peer(runtime) as store, StoreClient(runtime) as client:

@@ -68,6 +68,12 @@ class Job:
         return self.id != self.job_id
 
     @property
+    def has_fixed_ranks(self) -> bool:
+        """Whether it is a fixed job on several machines without a team, which may each save a shard."""
+        has_team = any(status.training for status in self.last_seen.values())
+        return not self.info.elastic and not has_team and len(self.workers) > 1
+
+    @property
     def other_attempts(self) -> list[Job]:
         """The attempts that do not count, oldest first."""
         return [part for part in self.parts if part.is_attempt and part.id != self.id]

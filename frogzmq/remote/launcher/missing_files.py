@@ -1,9 +1,10 @@
-"""Explains a failure by a file or module that exists here, but was not shipped."""
+"""Explains a failure by a file or module that exists here, but was not shipped, or on another worker."""
 
 from __future__ import annotations
 
 import glob
 import os
+import posixpath
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -20,7 +21,7 @@ MAX_CANDIDATES = 200
 MAX_CHILDREN = 50  # of a directory, to tell whether all of its content was left out
 
 _ERROR = re.compile(r"Error|Exception|No such file|not found|not exist|[Cc]annot find|No module named")
-_MISSING_FILE = re.compile(r"FileNotFoundError|No such file|not exist")
+_MISSING_FILE = re.compile(r"FileNotFoundError|[Nn]o (?:such )?file|not exist|[Cc]an(?:not|'t) find")
 _MODULE = re.compile(r"No module named '?([\w.]+)|cannot import name '(\w+)' from '([\w.]+)'")
 _QUOTED = re.compile(r"""'([^']+)'|"([^"]+)\"|`([^`]+)`""")
 _JOB_DIRECTORY = re.compile(r".*/jobs/[0-9a-f]{12,32}/work/")
@@ -38,6 +39,18 @@ def explain_failure(project: ProjectRecord, output: str) -> list[str]:
             if explanation := _explain(root, path):
                 explanations.setdefault(explanation.rpartition(". ")[2], explanation)
     return list(explanations.values())[:MAX_EXPLANATIONS]
+
+
+def suggest_sync_output(project: ProjectRecord, directory: str, output: str) -> list[str]:
+    """Name ``--sync-output`` if a job's ``output`` reports a missing file in its output ``directory``."""
+    errors = "\n".join(filter(_MISSING_FILE.search, output.splitlines()))
+    for path in map(posixpath.normpath, _candidates(Path(project.root), errors, [])):
+        if directory and not project.sync_output and f"{path}/".startswith(f"{directory}/"):
+            return [
+                f"A rank did not find {path}. The machines share no disk, so if another rank has written it, "
+                "add --sync-output to `frogzmq run`."
+            ]
+    return []
 
 
 def _candidates(root: Path, output: str, search_path: list[str]) -> Iterator[str]:

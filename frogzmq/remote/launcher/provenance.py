@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from frogzmq.client import recipes
 from frogzmq.client.script import DIGEST_CHARS
 from frogzmq.remote.launcher.contents import Contents
+from frogzmq.remote.launcher.destination import job_versions
 from frogzmq.remote.launcher.paths import relative_to
 from frogzmq.remote.launcher.preflight import Report
-from frogzmq.remote.launcher.records import Records
+from frogzmq.remote.launcher.records import DeliveryRecord, LaunchRecord, Records
 from frogzmq.remote.launcher.shipping import Shipment
 from frogzmq.remote.names import join_names
 from frogzmq.wire.launch import JobSpec
@@ -50,10 +51,22 @@ def record_outputs(
         records.save_launch(
             spec.id, contents.root, spec.output, paths, recipe=recipe, stale_recipe=stale_recipe
         )
+        if delivery.outdated and (launch := records.launch(spec.id)):
+            _warn_about_older_files(launch, delivery, spec.output, report)
     if stale:
         changed = sorted({name for names in stale.values() for name in names})
         report(
             f"warning: The following has changed since the results in {join_names(stale)} were made: "
             f"{join_names(changed)}. The script may resume from them. To train from the start, stop this "
             "launch and repeat it with another --output."
+        )
+
+
+def _warn_about_older_files(
+    launch: LaunchRecord, delivery: DeliveryRecord, output: str, report: Report
+) -> None:
+    if older := [path for path, file in launch.shipped.items() if file.digest == delivery.outdated.get(path)]:
+        report(
+            f"warning: This launch ships the older versions of {join_names(older)}. The newer ones may be "
+            f"parts of an incomplete checkpoint, and are in {job_versions(output, delivery.job)}."
         )

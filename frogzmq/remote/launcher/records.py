@@ -20,6 +20,7 @@ from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.files import describe_os_error, explain_os_errors, locked_directory, write_atomic
 from frogzmq.platform import files
 from frogzmq.store.disk import Store
+from frogzmq.wire.launch import SyncPoint
 
 MAX_RECORDS = 5000  # of each kind, which is more than a keeper can queue
 MAX_PINNED_LAUNCHES = 8
@@ -76,6 +77,7 @@ class ProjectRecord(_Record):
     root: str  #: The working directory.
     search_path: list[str]  #: The directories in it from which the script may import.
     shipped_apart: list[str]  #: The shared paths and the output directory.
+    sync_output: bool = False
 
 
 class AwaitedRecord(_Record):
@@ -108,6 +110,10 @@ class DeliveryRecord(_Record):
     digests: list[str] = []  #: The machines' output directories that were merged (see ``results``).
     sources: dict[str, OutputSource] = {}  #: By digest. Also set if the merge was interrupted.
     files: dict[str, Fingerprint] = {}  #: The files that deliveries have written.
+    missing: list[str] = []  #: The peer ids of a fixed job's machines whose results were not merged.
+    outdated: dict[str, str] = {}  #: The digests of the files whose newer versions were held back.
+    sync_points: dict[str, SyncPoint] = {}  #: For the ``sources`` of a job with ``--sync-output``.
+    snapshot: dict[str, str] | None = None  #: The files' digests, if only such a snapshot was delivered.
 
 
 class _PinnedLaunch(BaseModel):

@@ -5,46 +5,43 @@ In the records, a machine's output is identified by the digests of its snapshot,
 
 from __future__ import annotations
 
-import itertools
 import math
 import os
-import stat
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from frogzmq.errors import FrogError
 from frogzmq.files import explain_os_errors
-from frogzmq.platform import files
-from frogzmq.remote.launcher.destination import Destination
+from frogzmq.remote.launcher.destination import REPLACED, Destination, job_versions
 from frogzmq.remote.launcher.differences import Comparison
+from frogzmq.remote.launcher.incoming import Fetcher, Incoming
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.merging import Version, plan_merge
+from frogzmq.remote.launcher.merging import (
+    Merge,
+    Version,
+    plan_merge,
+    plan_partial,
+    plan_snapshot,
+    without_stale_copies,
+)
 from frogzmq.remote.launcher.records import (
     DeliveryKind,
     DeliveryRecord,
     Fingerprint,
     OutputSource,
     Records,
-    fingerprint,
 )
 from frogzmq.remote.names import ATTEMPT_ID_CHARS, join_names, quote, quote_job
-from frogzmq.remote.project import OTHER_VERSIONS
-from frogzmq.remote.snapshots import Snapshot, Tree
+from frogzmq.remote.snapshots import Snapshot
 from frogzmq.store import staging
-from frogzmq.store.checkout import extract
 from frogzmq.store.disk import Store
 from frogzmq.store.spans import COARSE_TICK_NS
-from frogzmq.wire.launch import JobState, Results
+from frogzmq.wire.launch import JobState, Results, SyncPoint
 
 _DIGEST_CHARS = 64
-
-
-class Fetcher(Protocol):
-    def __call__(self, digest: str, sources: list[Machine], use: Callable[[], None]) -> None:
-        """Bring content into the store, and call ``use``. Raises ``FrogError``."""
 
 
 class Offer(NamedTuple):
@@ -52,6 +49,7 @@ class Offer(NamedTuple):
 
     machine: Machine
     snapshot: Snapshot
+    synchronized: SyncPoint | None = None
 
 
 class Delivery:
@@ -92,6 +90,7 @@ class Delivery:
         shipped = self._base if self._was_shipped else {}
         self._destination = Destination(self._directory, self._name, shipped, report)
         self._incomplete: set[str] = set()  # the outputs of which this system cannot store every file
+        self._sync_points: dict[str, SyncPoint] = {}  # by output
 
     def run(self, store: Store, offers: Iterable[Offer], fetch: Fetcher, *, again: bool = False) -> bool:
         """Return whether all offers are now here. With ``again``, an earlier delivery is repeated.
@@ -100,8 +99,10 @@ class Delivery:
             ConfigError: The directory cannot be written.
         """
         outputs: dict[str, list[Machine]] = {}
-        for machine, snapshot in offers:
+        for machine, snapshot, point in offers:
             outputs.setdefault("".join(snapshot), []).append(machine)
+            if point is not None:
+                self._sync_points["".join(snapshot)] = point
         problem = f"Cannot store the {self._what} in {self._name}"
         with explain_os_errors(problem, self._directory, self._advice("DIR")):
             is_new = not self._directory.exists()
@@ -109,7 +110,7 @@ class Delivery:
             # The lock of the staging directory also serializes deliveries.
             with staging.staged(store.index, staging.directory_for(self._directory), lambda: None) as path:
                 path.mkdir()
-                incoming = _Incoming(store, fetch, path, self._job.info.output.rpartition("/")[2])
+                incoming = Incoming(store, fetch, path, self._job.info.output.rpartition("/")[2])
                 is_complete = self._deliver(outputs, incoming, again)
             if is_new and (mode := incoming.directories.get("")):
                 with suppress(OSError):
@@ -122,7 +123,7 @@ class Delivery:
             f"To fetch them, run `frogzmq logs {quote_job(self._job.full_name)} {option} {quote(directory)}`."
         )
 
-    def _deliver(self, outputs: dict[str, list[Machine]], incoming: _Incoming, again: bool) -> bool:
+    def _deliver(self, outputs: dict[str, list[Machine]], incoming: Incoming, again: bool) -> bool:
         previous = self._records.delivery(self._directory, self._kind)
         is_same_job = (previous.job, previous.attempt) == (self._job.full_name, self._attempt)
         if not is_same_job and previous.created_at > self._job.info.created_at:
@@ -133,37 +134,66 @@ class Delivery:
             return not again and self._job.results is not Results.UNFETCHED
         paths = [self._directory / path for path in previous.files]
         is_gone = bool(paths) and not any(map(os.path.lexists, paths))
-        if is_same_job and outputs.keys() <= set(previous.digests) and not again and not is_gone:
+        earlier = previous if is_same_job else DeliveryRecord()
+        is_known = (
+            outputs.keys() <= set(earlier.digests) and self._missing(outputs, earlier) == earlier.missing
+        )
+        if is_same_job and is_known and not again and not is_gone:
             self._report(f"The {self._what} were already stored in {self._name}.")
             self.received = {machine: True for machines in outputs.values() for machine in machines}
             return True
         sources = {key: self._source(machines) for key, machines in outputs.items()}
         # A machine that is absent now still takes part in the merge, or worse results could replace its own.
         present = {machine.key for machines in outputs.values() for machine in machines}
-        received_before = previous.sources if is_same_job else {}
+        received_before = earlier.sources
+        self._sync_points = {
+            key: point for key, point in earlier.sync_points.items() if key not in outputs
+        } | self._sync_points
         absent = {key: source for key, source in received_before.items() if source.key not in present}
         sources |= {key: source for key, source in absent.items() if source.is_finished or key not in outputs}
         wanted = {key: [Machine(source.key, source.name)] for key, source in absent.items()} | outputs
         versions = self._download(wanted, sources, incoming, received_before)
         if versions:
-            self._merge(versions, sources, incoming, previous)
+            record = DeliveryRecord(
+                job=self._job.full_name,
+                attempt=self._attempt,
+                created_at=self._job.info.created_at,
+                sources={key: sources[key] for key in versions},
+                missing=self._missing({key: wanted[key] for key in versions}, earlier),
+                sync_points={key: point for key, point in self._sync_points.items() if key in versions},
+                snapshot=earlier.snapshot,
+            )
+            self._merge(versions, incoming, previous, record)
             for key in versions.keys() & outputs.keys():
                 self.received |= dict.fromkeys(outputs[key], key not in self._incomplete)
         return len(versions) == len(wanted)
+
+    def _missing(self, outputs: Mapping[str, list[Machine]], earlier: DeliveryRecord) -> list[str]:
+        """Return the machines of a job with fixed ranks that may have further results."""
+        if self._kind != "output" or not self._job.has_fixed_ranks:
+            return []
+        settled = [*self._job.declined, *(machine for machines in outputs.values() for machine in machines)]
+        for machine, status in self._job.known.items():
+            if status.state.is_final and status.results is Results.NONE:
+                settled.append(machine)
+        expected = set(earlier.missing) if earlier.sources else self._job.workers
+        return sorted(expected - {machine.peer for machine in settled})
 
     def _download(
         self,
         wanted: Mapping[str, list[Machine]],
         sources: Mapping[str, OutputSource],
-        incoming: _Incoming,
+        incoming: Incoming,
         received_before: Mapping[str, OutputSource],
     ) -> dict[str, Version]:
         versions = {}
         for key in sorted(wanted, key=lambda key: not sources[key].is_finished):
             source = sources[key]
             try:
-                snapshot = Snapshot(key[:_DIGEST_CHARS], key[_DIGEST_CHARS:])
-                digests, skipped, times = incoming.add(snapshot, wanted[key])
+                digests, skipped, times = incoming.add(_snapshot_of(key), wanted[key])
+                synchronized: dict[str, str] = {}
+                if point := self._sync_points.get(key):
+                    synchronized = incoming.add(Snapshot(point.content, point.attributes), wanted[key])[0]
             except FrogError as error:
                 problem = f"Cannot fetch the {self._what} of {source.name}: {error}"
                 if any(earlier.key == source.key for earlier in received_before.values()):
@@ -182,6 +212,7 @@ class Delivery:
                 source.score,
                 source.is_leader,
                 rewritten={path for path, file in self._base.items() if _is_rewritten(file, times.get(path))},
+                synchronized=synchronized,
             )
             if skipped:
                 self._incomplete.add(key)
@@ -194,40 +225,55 @@ class Delivery:
     def _merge(
         self,
         versions: Mapping[str, Version],
-        sources: Mapping[str, OutputSource],
-        incoming: _Incoming,
+        incoming: Incoming,
         previous: DeliveryRecord,
+        record: DeliveryRecord,
     ) -> None:
         destination = self._destination
         if previous.job == self._job.full_name and previous.attempt != self._attempt:
             destination.move_out(
                 previous.files, f"{self._job.info.name}-{previous.attempt[:ATTEMPT_ID_CHARS]}"
             )
-        local = destination.read(versions.values(), previous.files)
         base = {path: file.digest for path, file in self._base.items()}
-        merge = plan_merge(list(versions.values()), base, local)
-        comparison = Comparison(list(versions.values()), base, merge.differing, incoming.staged)
-        if self._was_shipped and any(version.is_finished for version in versions.values()):
+        local = destination.read(versions.values(), previous.files)
+        current = without_stale_copies(list(versions.values()))
+        delivered = record.snapshot or {}
+        if key := self._choose_snapshot(record):
+            merge = plan_snapshot(versions[key], current, base | delivered, local)
+            incoming.select([record.sync_points[key].content])
+            record.snapshot, deletes = dict(versions[key].synchronized), True
+        else:
+            current = [version._replace(rewritten={*version.rewritten, *delivered}) for version in current]
+            merge = (plan_partial if record.missing else plan_merge)(current, base | delivered, local)
+            incoming.select(_snapshot_of(key).content for key in versions)
+            record.snapshot = None
+            deletes = not record.missing and any(version.is_finished for version in current)
+        comparison = Comparison(current, base, merge.differing, incoming.staged)
+        if self._was_shipped and deletes:
             shipped = destination.directories_before(self._job.info.created_at)
             merge.deleted_directories = [path for path in shipped if path not in incoming.directories]
-        record = DeliveryRecord(
-            job=self._job.full_name, attempt=self._attempt, created_at=self._job.info.created_at
-        )
-        record.sources = {key: sources[key] for key in versions}
+        in_place = base if record.snapshot is None else record.snapshot
+        record.outdated = {path: in_place[path] for _, path, _ in merge.held_back if path in in_place}
+        is_whole = not record.missing and record.snapshot is None
         is_output = self._kind == "output"
         try:
             empty = incoming.empty_directories if is_output else set()
             if previous.job != self._job.full_name:
                 destination.keep_displaced(merge, self._base, previous.job)
+            has_replaced = record.snapshot is not None and destination.keep_replaced(merge, record.job)
             changes = destination.apply(merge, incoming.staged, incoming.directories, empty)
-            agreement = comparison.describe_agreement() if self._is_base_known else ""
+            # Synchronized files are copies of each other, so their agreement shows nothing.
+            is_compared = self._is_base_known and is_whole and not record.sync_points
+            agreement = comparison.describe_agreement() if is_compared else ""
             stored = f"Stored the {self._what} in {self._name}: {changes}. {agreement}"
             for message in (stored.rstrip(), *merge.notes):
                 self._report(message)
             if is_output:
                 destination.delete_other_versions()
-            lasting_for = "" if is_output and self._is_requested else self._job.full_name
+            lasting_for = "" if is_output and is_whole and self._is_requested else self._job.full_name
             destination.set_aside(merge, incoming.staged, comparison, lasting_for)
+            if merge.held_back or record.snapshot is not None:
+                self._report(self._explain_held_back(merge, record, has_replaced))
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered
@@ -236,10 +282,51 @@ class Delivery:
                 record.recipe = (launch.stale_recipe if has_old_files else {}) or launch.recipe
             self._records.save_delivery(self._directory, record, self._kind)
 
+    def _choose_snapshot(self, record: DeliveryRecord) -> str | None:
+        """Return the output with the newest synchronized snapshot, if only that is known to be whole."""
+        points = record.sync_points
+        state = self._job.state
+        is_interrupted = state is not JobState.FINISHED and any(
+            point.is_interrupted for point in points.values()
+        )
+        # The return of a machine does not complete the checkpoint that its loss has cut short.
+        was_lost = record.snapshot is not None and state is JobState.FAILED
+        if self._job.has_fixed_ranks and (record.missing or is_interrupted or was_lost):
+            return max(points, key=lambda key: points[key].number, default=None)
+        return None
+
+    def _explain_held_back(self, merge: Merge, record: DeliveryRecord, has_replaced: bool) -> str:
+        names = {str(machine.peer): machine.name for machine in (*self._job.absent, *self._job.last_seen)}
+        missing = join_names(sorted(names.get(peer, peer[:8]) for peer in record.missing))
+        cause = f"The results of {missing} are missing" if missing else "The job was interrupted"
+        effect = (
+            "keeps the files that were shipped"
+            if record.snapshot is None
+            else "has the files of the last synchronization"
+        )
+        where = job_versions(self._name, record.job)
+        text = f"warning: {cause}, so {self._name} {effect}."
+        if merge.held_back:
+            paths = join_names(sorted({choice.path for choice in merge.held_back}))
+            text += (
+                f" Newer files could be parts of an incomplete checkpoint, and are in {where}, by machine: "
+                f"{paths}. To use one that you know to be whole, copy it into {self._name}."
+            )
+        if has_replaced:
+            text += f" The files that were replaced are in {os.path.join(where, REPLACED)}."
+        if missing:
+            command = f"frogzmq logs {quote_job(record.job)} --output {quote(self._name)}"
+            text += f" To finish the fetch, run `{command}`."
+        return text
+
     def _source(self, machines: list[Machine]) -> OutputSource:
         """Describe the best of the machines that have one and the same output."""
         sources = [_describe(machine, self._job) for machine in machines]
         return max(sources, key=lambda source: (source.is_finished, source.progress, source.is_leader))
+
+
+def _snapshot_of(output: str) -> Snapshot:
+    return Snapshot(output[:_DIGEST_CHARS], output[_DIGEST_CHARS:])
 
 
 def _describe(machine: Machine, job: Job) -> OutputSource:
@@ -258,72 +345,6 @@ def _describe(machine: Machine, job: Job) -> OutputSource:
 def _is_rewritten(shipped: Fingerprint, mtime_ns: int | None) -> bool:
     """Return whether a worker's copy has another time. A coarse file system has rounded it down."""
     return mtime_ns is not None and not 0 <= shipped.mtime_ns - mtime_ns < COARSE_TICK_NS
-
-
-class _Incoming:
-    """The machines' outputs in the staging directory ``root``. Each version of a file is kept once.
-
-    Attributes:
-        staged: By relative path and digest.
-        directories: Their latest modification times, and their modes.
-    """
-
-    def __init__(self, store: Store, fetch: Fetcher, root: Path, file_name: str) -> None:
-        self.staged: dict[tuple[str, str], Path] = {}
-        self.directories: dict[str, tuple[int, int]] = {}
-        self.empty_directories: set[str] = set()
-        self._store = store
-        self._fetch = fetch
-        self._root = root
-        self._numbers = itertools.count()  # name the outputs in it
-        self._file_name = file_name  # for a script that wrote a file under the directory's name
-        self._allowed = stat.S_IMODE(root.stat().st_mode)  # what the umask allows
-        self._known: dict[tuple[str, str], tuple[dict[str, str], dict[str, str]]] = {}
-
-    def add(
-        self, snapshot: Snapshot, sources: list[Machine]
-    ) -> tuple[dict[str, str], dict[str, str], dict[str, int]]:
-        """Return the digests of an output's files, why some cannot be stored, and the files' times."""
-        results = []
-
-        def use() -> None:
-            tree = Tree.read(self._store, snapshot)
-            key = snapshot.content, str(tree.links)  # machines with equal files differ in their times
-            if key not in self._known:
-                self._known[key] = self._write(snapshot, tree)
-            times = {path: mtime_ns for path, (mtime_ns, _) in tree.attributes.items()}
-            results.append((*self._known[key], times))
-
-        if snapshot.attributes:
-            self._fetch(snapshot.attributes, sources, lambda: None)
-        self._fetch(snapshot.content, sources, use)
-        return results[-1]
-
-    def _write(self, snapshot: Snapshot, tree: Tree) -> tuple[dict[str, str], dict[str, str]]:
-        root = self._root / str(next(self._numbers))
-        is_directory = tree.items[""].is_directory
-        if not is_directory:
-            root.mkdir()
-        target = root if is_directory else root / self._file_name
-        skipped = extract(self._store, snapshot.content, target)
-        failed = tree.apply(target, allowed=self._allowed, skipped=skipped)
-        skipped |= dict.fromkeys(failed, "this system cannot create the link")
-        digests = {}
-        for parent, directories, names in os.walk(root):
-            prefix = "" if parent == os.fspath(root) else f"{Path(parent).relative_to(root).as_posix()}/"
-            directories[:] = [name for name in directories if prefix + name != OTHER_VERSIONS]
-            info = os.stat(parent)
-            newest = self.directories.setdefault(prefix[:-1], (info.st_mtime_ns, stat.S_IMODE(info.st_mode)))
-            self.directories[prefix[:-1]] = max(newest[0], info.st_mtime_ns), newest[1]
-            if not directories and not names:
-                self.empty_directories.add(prefix[:-1])
-            for name in (*names, *(name for name in directories if os.path.islink(Path(parent, name)))):
-                path = Path(parent, name)
-                digests[prefix + name] = fingerprint(path).digest
-                if self.staged.setdefault((prefix + name, digests[prefix + name]), path) != path:
-                    directories[:] = [other for other in directories if other != name]
-                    files.remove(path)
-        return digests, skipped
 
 
 def _display_name(directory: Path) -> str:

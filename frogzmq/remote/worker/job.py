@@ -252,7 +252,9 @@ class Job:
 
     def _add_to_store(self, export: Export, other_files: bool) -> None:
         spare_space.release_if_needed(self._context.resources.directory)
-        reply = self.workspace.outputs.export(export.report, other_files=other_files)
+        reply = self.workspace.outputs.export(
+            export.report, other_files=other_files, is_interrupted=self.record.is_interrupted
+        )
         self._context.resources.refresh_peer()
         with self._context.changed:
             export.reply = reply

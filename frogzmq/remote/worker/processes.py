@@ -24,7 +24,7 @@ from frogzmq.config import (
 from frogzmq.errors import FrogError
 from frogzmq.local_launcher.queries import needs_other_machines
 from frogzmq.platform import children, processes, signals, terminal
-from frogzmq.programs.hooks import Hooks
+from frogzmq.programs.hooks import SYNC_OUTPUT_VARIABLE, Hooks, startup_path
 from frogzmq.runtime.control import ANSWER_TIMEOUT_S
 from frogzmq.runtime.directories import is_listening
 from frogzmq.wire.launch import JobSpec
@@ -150,6 +150,8 @@ class JobProcesses:
         env = {**terminal.UTF8_ENVIRONMENT, **installation.env, WORKER_JOB_VARIABLE: os.fspath(directory)}
         env |= {"PYTHONUNBUFFERED": "1", RESTARTED_VARIABLE: str(int(is_restart))}
         env |= _queue_variables(directory, spec)
+        if spec.sync_output:
+            env |= {SYNC_OUTPUT_VARIABLE: spec.output, "PYTHONPATH": startup_path(env)}
         env["PWD"] = os.path.realpath(working_dir(directory))  # as a shell would set it
         reader, writer = os.pipe()
         try:

@@ -401,6 +401,8 @@ class Worker:
         elif job.results.must_be_kept:
             job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
             job.save()
+            if request.is_complete and job.record.spec.sync_output:
+                self.context.in_background(job.workspace.outputs.release_snapshot, lambda error: None)
 
     def _mark_recorded(self, sender: str, request: launch.RecordedRequest) -> None:
         """Release the logs of jobs, and the files of superseded attempts. Only their launcher may do that."""

@@ -27,6 +27,7 @@ RESERVED_VARIABLES = frozenset(
         "FROGZMQ_STARTS",
         "FROGZMQ_STORE",
         "FROGZMQ_SWEEP_LINE",
+        "FROGZMQ_SYNC_OUTPUT",
         "FROGZMQ_WORKER_JOB",
         "HOME",
         "LOCALAPPDATA",

@@ -143,6 +143,9 @@ class Workspace:
             spare_space.allocate(resources.directory)
         models = self._fetch_files(downloader, has_run, resumes)
         self.has_files = True
+        if spec.sync_output:
+            self._report(f"Reading {spec.output}.", 0, 0)
+            self.outputs.record_shipped()
         env |= huggingface.prepare_cache(self._directory / "hf", models, env)
         is_command = not spec.module and names_command(self._root, spec.script)
         script = None if spec.module or is_command else self._root / spec.script
@@ -259,6 +262,7 @@ class Workspace:
 
     def delete_files(self) -> None:
         """Delete everything but the job's record."""
+        self.outputs.release_snapshot()
         with suppress(OSError):  # so that a crash cannot leave a part of the results to be fetched
             files.replace(self._root, self._directory / "deleted")
         for path in list(self._directory.glob("*")):

@@ -12,7 +12,7 @@ from frogzmq.remote.launcher.history import launch_id
 from frogzmq.remote.launcher.job import Job
 from frogzmq.remote.launcher.listing import list_sweeps, require_same_protocol, silent_machines
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.missing_files import explain_failure
+from frogzmq.remote.launcher.missing_files import explain_failure, suggest_sync_output
 from frogzmq.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
 from frogzmq.remote.launcher.recording import Recorder
 from frogzmq.remote.launcher.session import summary
@@ -183,12 +183,16 @@ class Conclusion:
         return True
 
     def _explain_missing_files(self, job: Job) -> None:
-        """Say why a file was not shipped, if a job that this machine has launched failed for lack of it."""
+        """Say why a file was missing, if a job that this machine has launched failed for lack of it."""
         failed = [machine for machine, status in job.known.items() if status.state is JobState.FAILED]
         project = self._cluster.records.project(launch_id(job.info)) if failed else None
         if project is not None:
             sources = [self._session.logs.source(job, machine) for machine in failed]
-            for text in explain_failure(project, "\n".join(map(self._display.recent_output, sources))):
+            output = "\n".join(map(self._display.recent_output, sources))
+            texts = explain_failure(project, output)
+            if job.has_fixed_ranks:
+                texts += suggest_sync_output(project, job.info.output, output)
+            for text in texts:
                 self._display.say(text)
 
 

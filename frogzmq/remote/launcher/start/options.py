@@ -34,6 +34,7 @@ class LaunchOptions(NamedTuple):
     time_limit_s: float | None = None
     gpu_memory_bytes: int | None = None
     choice: RunChoice = RunChoice.DEFAULT
+    sync_output: bool = False
 
     def demand(self, contents: Contents) -> Demand:
         """Return the machines that the job needs. Without ``--nnodes``, a queued job gets one."""

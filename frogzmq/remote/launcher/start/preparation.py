@@ -39,6 +39,7 @@ from frogzmq.remote.launcher.start.direct import DirectStart
 from frogzmq.remote.launcher.start.options import LaunchOptions
 from frogzmq.remote.launcher.start.queueing import QueuedStart, survey_for_queue
 from frogzmq.remote.launcher.start.sweep_plan import SweepPlan
+from frogzmq.remote.names import join_names
 from frogzmq.remote.sealing import seal_instruction
 from frogzmq.remote.worker.validation import check_spec
 from frogzmq.store.disk import Store
@@ -108,6 +109,8 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         specs = [spec.model_copy(update={"recipe": recipe}) for spec in specs]
         record_outputs(records, contents, specs, display.say, has_team=options.has_team(contents))
         specs = _complete(cluster, store, specs, shipment, contents, start)
+        if not options.has_team(contents):
+            _warn_about_separate_copies(specs[0], contents, display)
         code = start.run(specs, shipment.size, display)
         cluster.history.prune()
         return code
@@ -146,9 +149,27 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions)
         keeps_log=True,
         hooks=options.hooks.encode() if options.hooks else "",
         choice=options.choice,
+        sync_output=options.sync_output,
     )
     check_spec(spec)
+    if options.sync_output:
+        _check_sync_output(command, spec, options.has_team(contents))
     return spec
+
+
+def _check_sync_output(command: CommandLine, spec: JobSpec, has_team: bool) -> None:
+    if has_team or spec.elastic:
+        raise ConfigError(
+            "--sync-output needs a job of a fixed size without a team, such as DDP or FSDP. A team's members "
+            "get its state from each other, and need no shared disk. Leave out --sync-output."
+        )
+    if command.output is None:
+        raise ConfigError("--sync-output needs --output DIR, which is the directory that it synchronizes.")
+    if spec.retries:
+        raise ConfigError(
+            "--sync-output cannot be combined with --retries, because a retry's machines could start from "
+            "different checkpoints. Leave out --retries, and launch the job again if it fails."
+        )
 
 
 def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
@@ -164,6 +185,16 @@ def _warn(spec: JobSpec, contents: Contents, options: LaunchOptions, display: Di
         display.say("warning: --max-restarts has no effect, because only elastic jobs restart members.")
     if contents.ignored:
         display.say(contents.ignored)
+
+
+def _warn_about_separate_copies(spec: JobSpec, contents: Contents, display: Display) -> None:
+    shipped = [output for output, paths in contents.output_files.items() if paths]
+    if shipped and spec.max_nodes > 1 and not spec.elastic and not spec.sync_output:
+        display.say(
+            f"warning: Each machine gets its own copy of the earlier results in {join_names(shipped)}. If a "
+            "rank reads what another machine saves there, it gets the earlier file, unless you add "
+            "--sync-output."
+        )
 
 
 def _complete(
@@ -198,6 +229,7 @@ def _record_launch(records: Records, spec: JobSpec, contents: Contents, expected
     if contents.output:
         apart.append(contents.output)
     project = ProjectRecord(root=str(contents.root), search_path=contents.search_path, shipped_apart=apart)
+    project.sync_output = spec.sync_output
     records.save_project((spec.sweep or spec).id, project)
     if contents.output:
         peers: list[str] = [machine.peer for machine in expected]
