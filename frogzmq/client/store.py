@@ -189,6 +189,7 @@ class StoreClient(Closable):
         progress: Progress | None = None,
         stall_timeout_s: float = 60.0,
         cancel: threading.Event | None = None,
+        urgent: bool = False,
     ) -> ContentManifest:
         """Download the chunks of some content that this machine's store lacks, and record it as complete.
 
@@ -201,6 +202,7 @@ class StoreClient(Closable):
             progress: Called with the bytes that are stored, and the total.
             stall_timeout_s: How long to wait for the next chunk.
             cancel: Ends the fetch when it is set.
+            urgent: Gives the fetch the priority of training traffic, to which it otherwise yields.
 
         Raises:
             ContentNotFound: No machine has the content.
@@ -208,7 +210,7 @@ class StoreClient(Closable):
             StoreFull: The content does not fit.
             FetchCanceled: ``cancel`` was set.
         """
-        search = _Search(_checked(digest, stall_timeout_s), sources, stall_timeout_s, cancel, urgent=False)
+        search = _Search(_checked(digest, stall_timeout_s), sources, stall_timeout_s, cancel, urgent)
         search.audience = None if audience is None else list(audience)
         with Store.of_peer(self._directory, self._env) as store, store.hold(digest):
             manifest = store.manifest(digest)
@@ -239,6 +241,7 @@ class StoreClient(Closable):
             content=search.content,
             sources=search.hints,
             audience=search.audience,
+            urgent=search.urgent,
             stall_timeout_s=float(search.stall_timeout_s),
         )
         # The peer serves the chunks to other receivers while this connection is open, and as an entry later.

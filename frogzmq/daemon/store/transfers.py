@@ -123,6 +123,7 @@ class StoreTransfers:
                     message.sources,
                     present=present,
                     to_disk=True,
+                    urgent=message.urgent,
                     audience=message.audience,
                 )
                 self._driver.feed(event)

@@ -72,7 +72,7 @@ class RequestChunks(Control, kind=94):
     """
 
     digests: ChunkDigests
-    urgent: bool  #: The chunks are a team's state, which has the priority of training traffic.
+    urgent: bool  #: Training waits for the chunks, so they have the priority of training traffic.
     repeated: bool = False  #: An earlier request timed out. Chunks that are still in flight are not resent.
 
 
@@ -138,6 +138,7 @@ class FetchContent(RankJson):
     sources: Sources  #: Machines to ask in addition to those that the peer finds.
     audience: Sources | None = None
     """If set, only these machines are asked on the chance that they have it, since a query has the digest."""
+    urgent: bool = False  #: Whether the fetch has the priority of training traffic.
     stall_timeout_s: StallTimeout
 
 
@@ -156,7 +157,7 @@ class FetchChunks(RankJson):
         Field(max_length=limits.FETCH_SOURCES),
     ] = []
     """``(machine, bitmap)``. Bit ``i % 8`` of byte ``i // 8`` is set if the machine has ``chunks[i]``."""
-    urgent: bool  #: Whether the fetch has the priority of training traffic.
+    urgent: bool  #: As in ``FetchContent``.
     stall_timeout_s: StallTimeout
 
 

@@ -194,6 +194,18 @@ def test_a_fetch_into_the_store_yields_to_training_without_starving(trainer):
     assert finished_at(receiver) < 21 + seconds(remaining)
 
 
+def test_urgent_fetches_into_the_store_do_not_yield_and_still_share_their_chunks():
+    network, chunks = Network(0), chunks_of(100 * MB)
+    source, *receivers = machines = [network.add(name) for name in ("source", "a", "b")]
+    source.hold(chunks)
+    for machine in machines:
+        machine.trains = True
+    for machine in receivers:
+        machine.fetch(chunks, urgent=True)
+    network.run()
+    assert max(map(finished_at, receivers)) < 1.25 * seconds(100 * MB)
+
+
 def test_a_lost_chunk_is_sent_again_although_training_keeps_the_link_busy():
     network = Network(0)
     source, (receiver,) = distribute(network, 10 * MB, 1)
