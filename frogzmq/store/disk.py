@@ -435,9 +435,12 @@ class Store(Closable):
         """Exempt content from eviction, and flush its owned chunks to the disk."""
         self._set_pinned(digest, True)
         manifest = self.manifest(digest)
+        self.flush(manifest.chunks if manifest is not None else ())
+
+    def flush(self, chunks: Iterable[ChunkRef]) -> None:
+        """Make the index, and those of the chunks that the store owns, survive a power loss."""
         try:
-            if manifest is not None:
-                self._files.flush(ref.digest for ref in manifest.chunks)
+            self._files.flush(ref.digest for ref in chunks)
             self.index.flush()
         except OSError as error:
             raise write_error(self.directory, error) from error

@@ -97,7 +97,7 @@ def test_a_barrier_without_changes_reads_no_file_and_has_one_exchange(job, monke
     job.launch({"old": "1"})
     write(job.a.out, {"d/new": "2"})
     job.barrier()
-    monkeypatch.setattr(directory, "_cut", None)
+    monkeypatch.setattr(directory, "_read_chunk", None)
     job.barrier()
     assert job.exchanges == 1
 
@@ -113,6 +113,15 @@ def test_only_changed_chunks_travel_and_old_ones_are_deleted(job):
     assert read(job.b.out) == read(job.a.out)
     assert job.b.received_bytes // CUT_BYTES == 3
     assert [host.store.used_bytes() // CUT_BYTES for host in job.hosts.values()] == [5] * 3
+
+
+def test_files_are_assembled_from_chunks_that_arrive_in_any_order(job):
+    job.launch()
+    parts = [str(digit) * CUT_BYTES for digit in range(6)]
+    saved = {"model": "".join(parts) + "end", "repeats": parts[4] + parts[1] + parts[4], "empty": ""}
+    write(job.a.out, saved)
+    job.barrier()
+    assert directories(job) == [saved] * 3
 
 
 def test_a_chunk_is_fetched_if_the_store_refers_to_a_deleted_file(job, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -62,13 +63,16 @@ class Host:
     def refresh(self) -> None:
         pass
 
-    def fetch(self, digest, sources, audience=(), name="") -> None:
+    def fetch(self, digest, sources, name="", progress=lambda done, total: None, **_) -> None:
         source = self._job.hosts[sources[0]]
         if not source.is_serving:
             raise PeerUnreachable("It is offline.")
         manifest = source.store.require_manifest(digest)
         with self.store.writing(manifest):
-            for chunk in self.store.missing(manifest.chunks):
+            missing = self.store.missing(manifest.chunks)
+            random.Random(0).shuffle(missing)  # as a peer does
+            for count, chunk in enumerate(missing):
+                progress(count, len(missing))
                 self.store.write_chunk(chunk.digest, source.store.require_chunk(manifest, chunk))
                 self.received_bytes += chunk.size
             self.store.commit(manifest, name=name)

@@ -21,6 +21,7 @@ from frogzmq.config import JOB_WORK_DIRECTORY
 from frogzmq.errors import ConfigError
 from frogzmq.files import write_atomic
 from frogzmq.platform import files
+from frogzmq.programs.output_sync.assembly import Assembly
 from frogzmq.programs.output_sync.merging import Entries
 from frogzmq.store import listing
 from frogzmq.store.disk import Store
@@ -33,7 +34,7 @@ from frogzmq.wire.outputs import OutputEntry, SyncRecord
 logger = logging.getLogger(__name__)
 
 THREADS = 4
-BATCH_CHUNKS = 32  # are in memory at a time
+BATCH_CHUNKS = 1024  # are queued for the threads at a time
 
 
 class SyncedDirectory:
@@ -92,9 +93,14 @@ class SyncedDirectory:
         return entry
 
     def _add_file(self, path: Path, size: int) -> Iterator[ChunkRef]:
-        parts = _cut(path, size)
-        while batch := list(islice(parts, BATCH_CHUNKS)):
-            yield from self.threads.map(self._add_chunk, batch)
+        def add(offset: int) -> ChunkRef | None:
+            data = _read_chunk(path, offset, size)
+            return self._add_chunk(data) if data else None  # the file may have shrunk
+
+        offsets = iter(range(0, size, CUT_BYTES))
+        while batch := list(islice(offsets, BATCH_CHUNKS)):
+            run = self.threads.map if len(batch) > 1 else map
+            yield from filter(None, run(add, batch))
 
     def _add_chunk(self, data: bytes) -> ChunkRef:
         chunk = ChunkRef.of(data)
@@ -120,20 +126,22 @@ class SyncedDirectory:
             if entry.name == self.bundle_name and entry.digest != self.record.bundle:
                 self.store.remove(entry.digest)
 
-    def stage(self, old: Entries, new: Entries, bundle: ContentManifest) -> None:
-        """Write the files and links that ``apply`` needs, without changing the directory."""
+    def stage(self, old: Entries, new: Entries) -> Assembly:
+        """Begin the files and links that ``apply`` needs, without changing the directory."""
         for path in old.keys() | new.keys():
             parent = path.rpartition("/")[0]
             if old.get(path) is not new.get(path) and parent in old and old[parent].kind == "directory":
                 self._refuse_link(self.root / parent)
-        self._staging.mkdir(exist_ok=True)
+        files.remove_tree(self._staging)  # an earlier script of the job may have left it
+        self._staging.mkdir()
+        assembly = Assembly(self.store)
         for path, entry, staged in self._writes(old, new):
             if entry.kind == "link":
                 is_directory = not (self.root / path).parent.joinpath(entry.target).is_file()
                 files.create_link(staged, entry.target, is_directory=is_directory)
             elif entry.kind == "file":
-                with staged.open("wb") as file:
-                    file.writelines(self.store.require_chunk(bundle, chunk) for chunk in entry.chunks)
+                assembly.add_file(staged, entry.chunks)
+        return assembly
 
     def _refuse_link(self, directory: Path) -> None:
         if os.path.realpath(directory) != os.fspath(directory):
@@ -168,15 +176,16 @@ class SyncedDirectory:
                 self._known[path] = FileState.of(target.stat())._replace(size=entry.size), entry
 
 
-def _cut(path: Path, size: int) -> Iterator[bytes]:
-    """Yield the chunks of the first ``size`` bytes of a file."""
+def _read_chunk(path: Path, offset: int, size: int) -> bytes:
+    """Return one chunk of the first ``size`` bytes of a file."""
     with open(files.open_file(path, os.O_RDONLY), "rb") as file:
-        while data := file.read(min(CUT_BYTES, size - file.tell())):
-            yield data
+        file.seek(offset)
+        return file.read(min(CUT_BYTES, size - offset))
 
 
 def _begins_with(path: Path, entry: OutputEntry) -> bool:
-    chunks = map(ChunkRef.of, _cut(path, entry.size))
+    offsets = range(0, entry.size, CUT_BYTES)
+    chunks = (ChunkRef.of(_read_chunk(path, offset, entry.size)) for offset in offsets)
     return entry.kind == "file" and all(next(chunks, None) == chunk for chunk in entry.chunks)
 
 

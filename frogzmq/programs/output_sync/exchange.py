@@ -11,7 +11,6 @@ import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
-from functools import partial
 from typing import TypeAlias
 
 from frogzmq.client.downloads import use_content
@@ -19,6 +18,7 @@ from frogzmq.client.store import StoreClient
 from frogzmq.errors import FrogError
 from frogzmq.files import describe_os_error
 from frogzmq.platform import files
+from frogzmq.programs.output_sync.assembly import Assembly
 from frogzmq.programs.output_sync.directory import SyncedDirectory
 from frogzmq.programs.output_sync.merging import Entries, find_changes, merge
 from frogzmq.store import holds
@@ -105,28 +105,37 @@ class Synchronizer:
     def _download(self, reports: dict[int, OutputReport]) -> None:
         directory, record = self._directory, self._directory.record
         merged, conflicts = merge(self._own, (report.changes for report in reports.values()))
+        assembly = directory.stage(self._own, merged)
         # Each machine begins with another source, so that all links are busy.
         for rank in sorted(reports, key=lambda rank: (rank - self._rank) % len(self._peers)):
             report = reports[rank]
             chunks = (chunk for path in report.changes.keys() & merged for chunk in merged[path].chunks)
             if self._store.missing(chunks, owned=True):
-                self._fetch(report.bundle, self._peers[rank])
+                self._fetch(report.bundle, self._peers[rank], assembly)
         bundle = directory.bundle(merged.values())
         self._hold(bundle.digest)
         flush = directory.threads.submit(self._store.pin, bundle.digest)
-        directory.stage(self._own, merged, bundle)
+        assembly.finish(bundle)
         flush.result()
         local = record.local.difference(*(report.changes for report in reports.values())) | conflicts
         self._next = SyncRecord(number=record.number + 1, entries=merged, local=local, bundle=bundle.digest)
 
-    def _fetch(self, digest: str, source: PeerId) -> None:
+    def _fetch(self, digest: str, source: PeerId, assembly: Assembly) -> None:
+        def fetch() -> None:
+            self._client.fetch(
+                digest,
+                sources=[source],
+                audience=sorted(set(self._peers)),
+                name=self._directory.bundle_name,
+                progress=assembly.on_progress,
+                urgent=True,  # training waits for it
+            )
+
         def copy(manifest: ContentManifest) -> None:  # the store may only refer to a file that has a chunk
             for chunk in self._store.missing(manifest.data, owned=True):
                 self._store.write_chunk(chunk.digest, self._store.require_chunk(manifest, chunk))
 
         self._hold(digest)
-        name, audience = self._directory.bundle_name, sorted(set(self._peers))
-        fetch = partial(self._client.fetch, digest, sources=[source], audience=audience, name=name)
         use_content(self._store, digest, fetch, copy)
 
     def _apply(self) -> None:
