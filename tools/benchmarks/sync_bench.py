@@ -1,7 +1,7 @@
 """Measure the barriers of `frogzmq run --sync-output`: with a new checkpoint, and without changes.
 
 A launcher and its workers are emulated by network namespaces, whose links the kernel limits. The checkpoint
-has random bytes, and every rank checks its copy. Extra memory is the largest growth in the resident memory of
+has random bytes, and every rank checks its copy. Extra memory is the largest range of the resident memory of
 one machine's processes, including its peer. Needs Linux and root.
 
     sudo python tools/benchmarks/sync_bench.py [--mb 1000] [--mbit 1000] [--workers 2]
@@ -54,9 +54,9 @@ def resident():
     return sum(process.memory_info().rss for process in processes)
 
 processes = list(filter(is_here, psutil.process_iter()))
-baseline = resident()
+samples = [resident()]
 for writers in (1, size):
-    times, samples = [], [baseline]
+    times = []
     for _ in range(3):
         out.mkdir(exist_ok=True)
         if rank < writers:
@@ -69,8 +69,8 @@ for writers in (1, size):
         done.set(), sampler.join()
         digests = tuple(blake3.blake3().update_mmap(out / str(n)).digest() for n in range(writers))
         assert len(set(gather(digests))) == 1
-    extra = max(gather(max(samples) - baseline)) / 1e6
-    report(f"Written by {writers}: {', '.join(f'{t:.1f}' for t in times)} s; extra memory {extra:.0f} MB")
+    report(f"Written by {writers}: {', '.join(f'{t:.1f}' for t in times)} s")
+report(f"Extra memory: {max(gather(max(samples) - min(samples))) / 1e6:.0f} MB")
 shutil.rmtree(out)
 dist.barrier(), dist.barrier()  # The second one waits until the chunks are deleted.
 plain = statistics.median(timed(lambda: dist.barrier(async_op=True).wait()) for _ in range(30))
