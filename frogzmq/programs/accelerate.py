@@ -46,7 +46,7 @@ def _prepare_one_process(prepare: Callable[[Any], Any], args: Any) -> Any:
     args.mpirun_hostfile = None
     prepared = prepare(args)
     if prepare.__name__ == "prepare_simple_launcher_cmd_env" and _only_launches():
-        replace_process(*prepared)  # the other launchers go on to torchrun
+        replace_process(*prepared)  # the other launchers continue to torchrun
     return prepared
 
 

@@ -11,9 +11,7 @@ from typing import Protocol
 
 from frogzmq.platform import files
 from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.records import (
-    fingerprint,
-)
+from frogzmq.remote.launcher.records import fingerprint
 from frogzmq.remote.project import OTHER_VERSIONS
 from frogzmq.remote.snapshots import Snapshot, Tree
 from frogzmq.store.checkout import extract
