@@ -38,6 +38,11 @@ class Version(NamedTuple):
     def has_written(self, path: str, base: Digests) -> bool:
         return path in self.files and (self.files[path] != base.get(path) or path in self.rewritten)
 
+    def has_deleted(self, path: str) -> bool:
+        """Return whether a shipped file is gone for good. An unfinished job may have been replacing it."""
+        was_synchronized = bool(self.synchronized) and path not in self.synchronized
+        return path not in self.files and (self.is_finished or was_synchronized)
+
     def rank(self, *, is_fetched: bool = False) -> tuple[bool, tuple[int, int], float, bool, bool]:
         """Return a key by which the better version sorts later."""
         score = -math.inf if self.score is None else self.score
@@ -139,7 +144,7 @@ def _merge_file(
     for version in sorted(writers, key=rank, reverse=True):
         changes.setdefault(version.files[path], Choice(version.machine, path, version.files[path]))
     if changes.keys() <= {base.get(path)}:
-        was_deleted = ranked[0].is_finished and path not in ranked[0].files and not changes
+        was_deleted = ranked[0].has_deleted(path) and not changes
         if was_deleted and local == LocalFile(base[path], True):
             merge.deletions.append(path)
         elif local is None and path in ranked[0].files:
