@@ -166,9 +166,10 @@ class Records:
         if launch is None:
             return False
         directory = Path(launch.directory)
-        had_files = bool(launch.shipped) or self.delivery(directory).job == full_name
+        delivery = self.delivery(directory)
         if not directory.is_dir():
-            return launch.existed or had_files
+            return launch.existed or bool(launch.shipped) or delivery.job == full_name
+        had_files = bool(launch.shipped or (delivery.job == full_name and delivery.files))
         return had_files and all(path.name.startswith(".") for path in directory.iterdir())
 
     def project(self, job_id: str) -> ProjectRecord | None:
