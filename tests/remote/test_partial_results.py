@@ -33,11 +33,30 @@ def test_shipped_files_stay_until_all_results_are_here(job, is_offline):
     job.fetch(JobState.FINISHED, offline=[C] if is_offline else [])
     assert read(job.out) == shards(4) | {"old": "", "new": ""}
     assert "The results of c are missing" in job.messages[-1]
-    assert f"`frogzmq logs train.py-111111 --output {job.out}`" in job.messages[-1]
+    assert "Any new sharded checkpoint there lacks the shards of c" in job.messages[-1]
+    assert "but never a sharded one" in job.messages[-1]
     job.c.is_serving = True
     assert job.fetch(JobState.FINISHED, offline=[B])
     assert read(job.out) == shards(20) | {"new": ""}
     assert read(job.aside) == {"a/ckpt/a": "20", "b/ckpt/b": "20"}
+
+
+@pytest.mark.parametrize(
+    ("was_offline", "exit_code", "is_loss"),
+    [(True, 1, True), (False, None, True), (False, 130, True), (False, 1, False)],
+    ids=["offline", "rebooted", "paused", "script failed"],
+)
+def test_the_shipped_checkpoint_is_kept_if_a_loss_may_have_cut_a_save_short(
+    job, was_offline, exit_code, is_loss
+):
+    job.launch(shards(4), sync=False)
+    save(job, 8, "ab")
+    if was_offline:
+        job.fetch(offline=[C], exit_code=exit_code)
+    job.fetch(exit_code=exit_code)
+    assert read(job.out) == shards(8, "ab") | shards(4, "c")
+    assert read(job.aside / "files=replaced") == (shards(4, "ab") if is_loss else {})
+    assert ("mixes the shards of two steps" in job.messages[-1]) == is_loss
 
 
 def test_a_machine_that_returns_without_results_completes_the_fetch(job):
@@ -86,6 +105,19 @@ def test_before_the_first_barrier_the_snapshot_is_what_was_shipped(job, shipped)
     save(job, 8, "ab")
     job.fetch(offline=[C])
     assert read(job.out) == shipped
+    assert "No barrier had synchronized" in job.messages[-1]
+    assert not job.records.was_deleted("1" * 32, "train.py-111111")
+
+
+@pytest.mark.parametrize("state", [JobState.STOPPED, JobState.FAILED])
+def test_an_unfinished_job_delivers_only_the_deletions_that_it_has_synchronized(job, state):
+    job.launch({"step-1/weights": "1", "step-2/weights": "2"})
+    write(job.a.out, {"step-3/weights": "3"})
+    files.remove_tree(job.a.out / "step-1")
+    job.barrier()
+    files.remove_tree(job.a.out / "step-2")
+    job.fetch(state, exit_code=1)
+    assert read(job.out) == {"step-2/weights": "2", "step-3/weights": "3"}
 
 
 @pytest.mark.parametrize("has_rebooted", [True, False])

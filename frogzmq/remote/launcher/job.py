@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from frogzmq.commands import EXIT_INTERRUPTED
 from frogzmq.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.remote.names import join_names, quote_job
 from frogzmq.types import PeerId
@@ -72,6 +73,12 @@ class Job:
         """Whether it is a fixed job on several machines without a team, which may each save a shard."""
         has_team = any(status.training for status in self.last_seen.values())
         return not self.info.elastic and not has_team and len(self.workers) > 1
+
+    @property
+    def was_cut_off(self) -> bool:
+        """Whether a restart or a pause of a worker has ended it, possibly in the middle of a save."""
+        failed = (status for status in self.known.values() if status.state is JobState.FAILED)
+        return any(status.exit_code in (None, EXIT_INTERRUPTED) for status in failed)
 
     @property
     def other_attempts(self) -> list[Job]:

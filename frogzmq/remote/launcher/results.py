@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 from frogzmq.errors import FrogError
 from frogzmq.files import explain_os_errors
-from frogzmq.remote.launcher.destination import REPLACED, Destination, job_versions
+from frogzmq.remote.launcher.destination import Destination
 from frogzmq.remote.launcher.differences import Comparison
 from frogzmq.remote.launcher.incoming import Fetcher, Incoming
 from frogzmq.remote.launcher.job import Job
+from frogzmq.remote.launcher.losses import explain_loss
 from frogzmq.remote.launcher.machines import Machine
 from frogzmq.remote.launcher.merging import (
-    Merge,
     Version,
     plan_merge,
     plan_partial,
@@ -260,7 +260,8 @@ class Delivery:
             empty = incoming.empty_directories if is_output else set()
             if previous.job != self._job.full_name:
                 destination.keep_displaced(merge, self._base, previous.job)
-            has_replaced = record.snapshot is not None and destination.keep_replaced(merge, record.job)
+            keeps_replaced = record.snapshot is not None or self._has_lost_machine(previous)
+            has_replaced = keeps_replaced and destination.keep_replaced(merge, record.job)
             changes = destination.apply(merge, incoming.staged, incoming.directories, empty)
             # Synchronized files are copies of each other, so their agreement shows nothing.
             is_compared = self._is_base_known and is_whole and not record.sync_points
@@ -272,8 +273,8 @@ class Delivery:
                 destination.delete_other_versions()
             lasting_for = "" if is_output and is_whole and self._is_requested else self._job.full_name
             destination.set_aside(merge, incoming.staged, comparison, lasting_for)
-            if merge.held_back or record.snapshot is not None:
-                self._report(self._explain_held_back(merge, record, has_replaced))
+            if has_replaced or not is_whole:
+                self._report(explain_loss(self._job, self._name, merge, record, has_replaced=has_replaced))
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered
@@ -295,29 +296,12 @@ class Delivery:
             return max(points, key=lambda key: points[key].number, default=None)
         return None
 
-    def _explain_held_back(self, merge: Merge, record: DeliveryRecord, has_replaced: bool) -> str:
-        names = {str(machine.peer): machine.name for machine in (*self._job.absent, *self._job.last_seen)}
-        missing = join_names(sorted(names.get(peer, peer[:8]) for peer in record.missing))
-        cause = f"The results of {missing} are missing" if missing else "The job was interrupted"
-        effect = (
-            "keeps the files that were shipped"
-            if record.snapshot is None
-            else "has the files of the last synchronization"
-        )
-        where = job_versions(self._name, record.job)
-        text = f"warning: {cause}, so {self._name} {effect}."
-        if merge.held_back:
-            paths = join_names(sorted({choice.path for choice in merge.held_back}))
-            text += (
-                f" Newer files could be parts of an incomplete checkpoint, and are in {where}, by machine: "
-                f"{paths}. To use one that you know to be whole, copy it into {self._name}."
-            )
-        if has_replaced:
-            text += f" The files that were replaced are in {os.path.join(where, REPLACED)}."
-        if missing:
-            command = f"frogzmq logs {quote_job(record.job)} --output {quote(self._name)}"
-            text += f" To finish the fetch, run `{command}`."
-        return text
+    def _has_lost_machine(self, previous: DeliveryRecord) -> bool:
+        """Return whether a loss has failed the job, even if that machine has returned since."""
+        job = self._job
+        was_missing = previous.job == job.full_name and bool(previous.missing)
+        is_failure = self._kind == "output" and job.has_fixed_ranks and job.state is JobState.FAILED
+        return is_failure and (was_missing or job.was_cut_off)
 
     def _source(self, machines: list[Machine]) -> OutputSource:
         """Describe the best of the machines that have one and the same output."""
