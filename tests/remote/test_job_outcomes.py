@@ -43,6 +43,7 @@ ELASTIC = ["--nnodes", "2:2", "--max-restarts", "0"]
 LOCAL_PATH = "is a path on this machine"
 RESUMING = "The script may resume from them"
 RESTARTS = "--max-restarts has no effect"
+OWN_COPIES = "Each machine gets its own copy of the earlier results in out."
 IGNORED = "These ignored paths are not shipped: lib/"
 OTHER_FILES = "The job wrote files outside out."
 MISSING_MODULE = "because of the rule `lib/` in .gitignore"
@@ -57,9 +58,9 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "finished": Case(FIXED, ["0", "0"], "finished", 0, (RESTARTS,)),
+    "finished": Case(FIXED, ["0", "0"], "finished", 0, (RESTARTS, OWN_COPIES)),
     "two exit codes": Case(ELASTIC, ["3", "137"], "failed", 3),
-    "missing module": Case(FIXED, ["import", "import"], "failed", 1, (RESTARTS, MISSING_MODULE)),
+    "missing module": Case(FIXED, ["import", "import"], "failed", 1, (RESTARTS, OWN_COPIES, MISSING_MODULE)),
     "one member failed": Case(ELASTIC, ["7", "0"], "finished", 0),
     "stopped": Case(ELASTIC, ["never", "never"], "was stopped", 130),
 }
@@ -120,9 +121,9 @@ def test_every_launch_method_has_the_same_outcome(laptop, tmp_path, case, method
 
     assert ending_in(text) == case.ending
     expected = {LOCAL_PATH, RESUMING, IGNORED, OTHER_FILES, *case.warnings}
-    for warning in (LOCAL_PATH, RESUMING, RESTARTS, IGNORED, OTHER_FILES, MISSING_MODULE):
+    for warning in (LOCAL_PATH, RESUMING, RESTARTS, OWN_COPIES, IGNORED, OTHER_FILES, MISSING_MODULE):
         assert text.count(warning) == (warning in expected), warning
-    assert text.count("warning:") == len(expected & {LOCAL_PATH, RESUMING, RESTARTS})
+    assert text.count("warning:") == len(expected & {LOCAL_PATH, RESUMING, RESTARTS, OWN_COPIES})
     assert [Path("out", name).read_text() for name in "ab"] == case.codes
     [job] = json.loads(laptop.frogzmq("jobs", "--json", "train.py"))["jobs"]
     assert job["state"] == case.ending.removeprefix("was ")
