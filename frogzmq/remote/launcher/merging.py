@@ -39,7 +39,7 @@ class Version(NamedTuple):
         return path in self.files and (self.files[path] != base.get(path) or path in self.rewritten)
 
     def has_deleted(self, path: str) -> bool:
-        """Return whether a shipped file is gone for good. An unfinished job may have been replacing it."""
+        """Return whether a shipped file is permanently gone. An unfinished job may be replacing it."""
         was_synchronized = bool(self.synchronized) and path not in self.synchronized
         return path not in self.files and (self.is_finished or was_synchronized)
 
