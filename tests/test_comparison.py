@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -29,15 +30,27 @@ def output_of(lab, *steps):
     return output
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks.md"])
-def test_the_published_tables_follow_from_the_raw_results(load, name):
+@pytest.mark.parametrize(("name", "rows"), [("README.md", "SUMMARY_ROWS"), ("docs/benchmarks.md", "ROWS")])
+def test_the_published_tables_follow_from_the_raw_results(load, name, rows):
     report = load("report")
     published = report.Report(TOOL / "results")
     page = (ROOT / name).read_text()
     assert published.fill(page) == page
-    for row in report.ROWS:
+    for row in getattr(report, rows):
         assert len(published.speedups(row)) >= 3
         assert report.with_spread(published.speedups(row)) in page
+
+
+def test_the_chart_has_the_figures_of_the_benchmarks_and_of_its_description(load):
+    report = load("report")
+    lora, *others = [f"{speedup:.2f}" for speedup in report.Report(TOOL / "results").bars().values()]
+    benchmarks = (ROOT / "docs/benchmarks.md").read_text()
+    lora_section = benchmarks.partition("\n## LoRA fine-tuning")[2].partition("\n## ")[0]
+    _, gloo, _, team, _ = [line.split("|")[4] for line in lora_section.splitlines() if line.startswith("| ")]
+    assert (float(gloo), float(team)) == (report.LORA_GLOO_STEP_S, report.LORA_TEAM_STEP_S)
+    assert all(f"| {speedup} (" in benchmarks for speedup in others)
+    (description,) = re.findall(r"!\[(.*)\]\(docs/pictures/comparison.png", (ROOT / "README.md").read_text())
+    assert re.findall(r"\d\.\d\d", description) == [lora, *others]
 
 
 def test_a_speedup_compares_the_runs_of_one_repeat(load, tmp_path):
@@ -46,7 +59,7 @@ def test_a_speedup_compares_the_runs_of_one_repeat(load, tmp_path):
     results["runs"] = [{"case": "two homes", "system": system, "seconds": s} for system, s in times]
     (tmp_path / "links.json").write_text(json.dumps(results))
     table = load("report").Report(tmp_path).summary()
-    assert table.splitlines()[2:] == ["| DDP, two homes | 2 | Gloo | 1.50 (0.50-2.00) |"]
+    assert table.splitlines()[2:] == ["| DDP on home internet | 2 | Gloo | 1.50 (0.50-2.00) |"]
 
 
 @pytest.mark.parametrize(("speedup", "expected"), [(1.6, False), (1.75, True), (2.9, True), (3.1, False)])

@@ -41,6 +41,25 @@ ROWS = (
     Row("4-byte all-reduce, 1 Gbit/s", 2, "Gloo", "lan 4"),
     Row("64 MiB all-reduce, 10 Gbit/s", 2, "Gloo", f"lan {64 << 20}"),
 )
+# The README shows some of these comparisons, in words that need no legend: first a chart, and later a table.
+CHART_ROWS = (
+    Row("A small model with DDP, on home internet", 4, "Gloo", "four homes"),
+    Row("A team of fast and slow machines, on a LAN*", 4, "DDP with equal batches", "unequal", system="team"),
+    Row("A team of equal machines, on a LAN*", 4, "DDP", "equal", system="team"),
+)
+SUMMARY_ROWS = (
+    Row("A team of which one machine is killed, 30 steps", 3, "`torchrun`", "killed", "torchrun", "team"),
+    Row("A team of fast and slow machines", 4, "DDP, tuned batches", "unequal", "gloo:balanced", "team"),
+    Row("DDP on home internet", 2, "Gloo", "two homes"),
+    Row("DDP with 0.2 MB of gradients, cities 35 ms apart", 3, "Gloo", "bucket views", system="faithful"),
+    Row("FSDP with LoRA, 200 Mbit/s", 2, "Gloo", "fsdp", "gloo-tuned"),
+    Row("64 MiB all-reduce, 10 Gbit/s", 2, "Gloo", f"lan {64 << 20}"),
+)
+# `tools/benchmarks/finetune_bench.py` measures these step times. They are from docs/benchmarks.md.
+LORA_GLOO_STEP_S = 3.79
+LORA_TEAM_STEP_S = 3.66
+CHART_NOTE = """All machines and networks are emulated on one computer, without a GPU.
+LoRA is one run, and the others are medians. *A sleep stands in for the computation."""
 LOSSY_LABELS = {
     "gloo": "Exact, over Gloo",
     "gloo:fp16": "`fp16_compress_hook` over Gloo",
@@ -77,7 +96,10 @@ class Report:
     def __init__(self, directory: Path) -> None:
         paths = sorted(directory.glob("*.json"))
         self.results = [Results.model_validate_json(path.read_text()) for path in paths]
-        self.rows = [row for row in ROWS if self.runs(row.case, row.system)]
+        self.rows = self.measured(ROWS)
+
+    def measured(self, rows: Iterable[Row]) -> list[Row]:
+        return [row for row in rows if self.runs(row.case, row.system)]
 
     def runs(self, case: str, system: str) -> list[Run]:
         runs = (run for results in self.results for run in results.runs)
@@ -101,7 +123,10 @@ class Report:
         )
 
     def summary(self) -> str:
-        rows = [(row.workload, row.machines, row.rival, with_spread(self.speedups(row))) for row in self.rows]
+        rows = [
+            (row.workload, row.machines, row.rival, with_spread(self.speedups(row)))
+            for row in self.measured(SUMMARY_ROWS)
+        ]
         return table(["Workload", "Machines", "Rival", "Speedup (range)"], rows)
 
     def times(self) -> str:
@@ -175,25 +200,28 @@ class Report:
 
         return re.sub(r"(<!-- comparison:(\w+) -->).*?<!-- end -->", generated, page, flags=re.DOTALL)
 
+    def bars(self) -> dict[str, float]:
+        """Return the chart's speedups by label."""
+        lora = "LoRA with the Trainer, on home internet\ncompared with Gloo"
+        bars = {lora: LORA_GLOO_STEP_S / LORA_TEAM_STEP_S}
+        for row in self.measured(CHART_ROWS):
+            bars[f"{row.workload}\ncompared with {row.rival}"] = median(self.speedups(row))
+        return bars
+
     def draw(self, path: Path) -> None:
         from matplotlib.figure import Figure
 
-        figure = Figure(figsize=(9, 4.2), layout="constrained")
+        bars = self.bars()
+        figure = Figure(figsize=(8, 3.3), layout="constrained")
         axes = figure.subplots()
-        for index, row in enumerate(self.rows):
-            speedups = self.speedups(row)
-            middle = median(speedups)
-            axes.barh(index, middle - 1, left=1, height=0.7, color="#7fc4a0" if middle > 1 else "#e8a87c")
-            axes.plot(speedups, [index] * len(speedups), "o", color="black", markersize=2.5)
-            axes.text(1.02, index, f"{middle:.2f}", va="center", transform=axes.get_yaxis_transform())
-        labels = [f"{row.workload} ({row.machines} machines), vs. {row.rival}" for row in self.rows]
-        axes.set_yticks(range(len(labels)), [label.replace("`", "") for label in labels])
-        axes.set_ylim(len(labels) - 0.4, -0.6)
-        axes.set_xscale("log", base=2)
-        axes.xaxis.set_major_formatter("{x:g}")
-        axes.axvline(1, color="black", linewidth=0.8)
+        for label, speedup in bars.items():
+            axes.barh(label, speedup, height=0.6, color="#7fc4a0" if speedup > 1 else "#e8a87c")
+            axes.text(0.04, label, f"{speedup:.2f}", va="center", fontweight="bold")
+        axes.invert_yaxis()
+        axes.axvline(1, color="black", linewidth=0.8, linestyle="--")
+        axes.set_xticks([0, 1, 2], ["0", "1: the same speed", "2"])
+        axes.tick_params(axis="y", length=0)
         axes.spines[["top", "right"]].set_visible(False)
-        axes.set_xlabel("Speedup: above 1, frogzmq is faster")
-        note = "Machines are emulated. Bars are medians, and dots are repeats. † Computing is a sleep."
-        figure.supxlabel(note, fontsize="small")
+        figure.suptitle("frogzmq's speedup per training step, on four emulated machines", fontweight="bold")
+        figure.supxlabel(CHART_NOTE, fontsize="small")
         figure.savefig(path, dpi=110)
