@@ -213,10 +213,11 @@ def test_plain_scripts_appear_in_every_view(tmp_path, monkeypatch):
             expect(page.locator("#jobs")).to_contain_text("is running on a · step 10")
             expect(page.locator(".legend td:first-child")).to_have_text(["3", "2", "1"])
             expect(page.locator("#sweeps figcaption")).to_contain_text(["val_loss", "loss", "accuracy"])
+            expect(page.locator("#sweeps")).to_contain_text("Sorted by the last val_loss, lowest first.")
             page.screenshot(path=tmp_path / "page.png", full_page=True)
             (tmp_path / "end").touch()
             expect(page.locator("#jobs")).to_contain_text("No job is reporting")
-        assert "line 3 has the lowest eval loss" in laptop.frogzmq("jobs", "rates.txt")
+        assert "line 3 has the lowest last eval loss" in laptop.frogzmq("jobs", "rates.txt")
         laptop.frogzmq("jobs", "rates.txt", "--sort", "accuracy", "--descending", "--csv", "table.csv")
         rows = csv.DictReader(Path("table.csv").read_text(encoding="utf-8-sig").splitlines())
         assert [row["arg:--rate"] for row in rows] == ["1", "2", "3"]

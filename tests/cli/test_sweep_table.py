@@ -70,9 +70,39 @@ def test_the_table_and_the_page_rank_by_the_saved_model(capsys, tmp_path):
     print_sweep(sweep, rank_lines(sweep), {})
     text = capsys.readouterr().out
     assert [int(row.split()[0]) for row in text.splitlines()[1:4]] == [2, 3, 1]
-    assert "line 2 has the highest f1: 0.9000, with the model saved at step 4." in text
+    assert "line 2 has the highest f1: 0.9000, with its best model, from step 4." in text
     assert [row["line"] for row in SweepFeed(tmp_path)._sweep_row(sweep)["lines"]] == [2, 3, 1]
     assert job_row(sweep.lines[2])["metrics"]["f1"] == 0.1
+
+
+MIXED = " For lines without a best model, the last value counts."
+
+
+@pytest.mark.parametrize(
+    ("best_scores", "metric", "expected"),
+    [
+        ((None, None), "", "line 1 has the lowest last eval loss: 0.4700."),
+        ((0.45, 0.41), "", "line 2 has the lowest eval loss: 0.4100, with its best model, from step 1."),
+        (
+            (None, 0.41),
+            "",
+            f"line 2 has the lowest eval loss: 0.4100, with its best model, from step 1.{MIXED}",
+        ),
+        ((None, 0.5), "", f"line 1 has the lowest eval loss: 0.4700.{MIXED}"),
+        ((0.45, 0.41), "loss", "line 1 has the lowest last loss: 0.4700."),
+    ],
+)
+def test_the_summary_says_when_it_compares_last_values(best_scores, metric, expected):
+    def line(last, score):
+        fields = {"metrics": {"val_loss": last, "loss": last}}
+        if score is not None:
+            fields["best"] = BestModel(
+                metric="val_loss", greater_is_better=False, step=1, metrics={"val_loss": score}
+            )
+        return fields
+
+    sweep = sweep_of(*map(line, (0.47, 0.54), best_scores))
+    assert tables.best_line(sweep, rank_lines(sweep, metric)) == f" Of the finished lines, {expected}"
 
 
 def test_a_job_has_the_metrics_of_rank_0_and_the_first_error():

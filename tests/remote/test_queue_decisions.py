@@ -117,7 +117,7 @@ def test_the_table_shortens_a_long_sweep_and_names_its_best_line(capsys):
     text = capsys.readouterr().out
     shown = [row.split("-")[0] for row in text.splitlines() if row.startswith("rates.txt:")]
     assert (len(shown), shown[-2:]) == (tables.SHOWN_LINES, ["rates.txt:99", "rates.txt:100"])
-    assert "line 3 has the lowest eval loss: 0.2500." in text
+    assert "line 3 has the lowest last eval loss: 0.2500." in text
     assert "run `frogzmq jobs rates.txt-555555`" in text
 
 

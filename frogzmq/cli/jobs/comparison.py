@@ -50,7 +50,7 @@ def print_sweep(sweep: Sweep, ranking: Ranking, written: Lines) -> None:
     for (state, text), numbers in explained.items():
         print(printable(f"{inflect(len(numbers), 'Line')} {ranks_text(numbers)} ({state}): {text}"))
     if any(row["best"] for row in rows):
-        print("Lines with a best step show the evaluation of the model saved at that step.")
+        print("Lines with a best step show the evaluation of their best model. Other values are the last.")
     print(printable(f"{sweep}{tables.best_line(sweep, ranking)}"), flush=True)
     if ranking.names and not ranking.metric:
         tables.note("To rank the lines, add `--sort METRIC`, and `--descending` if higher is better.")

@@ -21,7 +21,7 @@ from frogzmq.remote.names import quote_job
 from frogzmq.text import format_bytes, format_duration
 from frogzmq.wire import limits
 from frogzmq.wire.launch import JobState, Results, exit_text
-from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS
+from frogzmq.wire.metrics import EVALUATION_LOSSES
 from frogzmq.wire.reports import printable
 
 RECENT_LAUNCHES = 20  # Older ones are listed only while they are active or have unfetched results.
@@ -99,10 +99,16 @@ def best_line(sweep: Sweep, ranking: Ranking) -> str:
         return ""
     number, value = finished[0]
     extreme = "highest" if ranking.descending else "lowest"
-    labels = {LOSS: "last loss"} | dict.fromkeys(EVALUATION_LOSSES, "eval loss")
-    text = f"line {number} has the {extreme} {labels.get(metric, metric)}: {format_metric(value)}"
-    if (best := best_model(sweep.lines[number])) and metric in best.metrics:
-        text += f", with the model saved at step {best.step}"
+    label = "eval loss" if metric in EVALUATION_LOSSES else metric
+    models = {line: best_model(sweep.lines[line]) for line, _ in finished}
+    best_steps = {line: best.step for line, best in models.items() if best and metric in best.metrics}
+    if not best_steps:
+        label = f"last {label}"
+    text = f"line {number} has the {extreme} {label}: {format_metric(value)}"
+    if number in best_steps:
+        text += f", with its best model, from step {best_steps[number]}"
+    if 0 < len(best_steps) < len(finished):
+        text += ". For lines without a best model, the last value counts"
     return f" Of the finished lines, {text}."
 
 

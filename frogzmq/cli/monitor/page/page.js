@@ -310,6 +310,7 @@ function drawSweep() {
   const colored = lines.slice(0, COLORED_LINES).toSorted((a, b) => a.line - b.line);
   const style = (row, index = colored.findIndex(({ line }) => line === row.line)) => (index < 0 ? "other" : `c${index % 6}${index < 6 ? "" : " dashed"}`);
   const marks = (row, base = style(row)) => ({ class: `${base}${row.line === choice.line ? " chosen" : ""}`, "data-line": row.line });
+  const hasBest = lines.some((row) => row.best_step !== null);
   const states = Object.entries(sweep.states).sort();
   const total = states.reduce((sum, [, count]) => sum + count, 0);
   const charts = sweep.metrics.flatMap((name) =>
@@ -317,8 +318,8 @@ function drawSweep() {
   setOptions("#sweep", names.map((name) => [name, name]), sweep.name);
   patch(find("#sweep-lines"), [
     h("p", {}, `${states.map(([state, count]) => `${count} ${state}`).join(", ")}.`,
-      sweep.sorted_by ? ` Sorted by ${sweep.sorted_by}, ${sweep.descending ? "highest" : "lowest"} first.` : "",
-      lines.some((row) => row.best_step !== null) ? " Lines with a best step show the evaluation of the model saved at that step." : "",
+      sweep.sorted_by ? ` Sorted by ${hasBest ? "" : "the last "}${sweep.sorted_by}, ${sweep.descending ? "highest" : "lowest"} first.` : "",
+      hasBest ? " Lines with a best step show the evaluation of their best model. Other values are the last." : "",
       sweep.diverged ? ` Lines whose loss is not finite: ${sweep.diverged} of ${total}.` : "",
       total > lines.length ? ` Showing ${lines.length} of ${total} lines: the first in this order, and running ones.` : "",
       lines.length > COLORED_LINES ? ` The first ${COLORED_LINES} are in color.` : ""),
