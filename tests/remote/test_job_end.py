@@ -40,7 +40,29 @@ def test_the_leaders_failure_is_the_jobs(job, leaders_report):
     )
 
 
-def test_another_members_failure_is_not(job):
+def test_a_leader_that_fails_after_its_loop_does_not_wait_for_a_paused_worker(job):
+    job.report(A, JobState.PAUSED, training=LEFT, duration_s=9.0)
+    assert job.report(B, FAILED, exit_code=3, training=ended(B)) == [A]
+    job.report(A, JobState.STOPPED, training=LEFT)
+    assert (job.result, job.job.label) == ((Ending.FAILED, 3), "failed")
+    assert job.notices[-1] == "Stopping a, because the team's leader has failed after its training loop."
+
+
+def test_a_paused_worker_can_continue_a_loop_that_has_not_ended(job):
+    job.report(A, JobState.PAUSED, training=LEFT, duration_s=9.0)
+    assert job.report(B, FAILED, exit_code=3, training=LEFT) == []
+    assert job.result is None
+
+
+def test_a_paused_worker_can_join_the_next_loop_of_a_member_that_outlives_the_leader(job):
+    job.report(C, JobState.PAUSED, training=LEFT, duration_s=9.0)
+    job.report(B, RUNNING, training=ended(A))
+    assert job.report(A, FAILED, exit_code=3, training=ended(A)) == []
+    assert not job.supervisor.is_decided
+    assert job.report(B, FAILED, exit_code=3, training=ended(A)) == [C]
+
+
+def test_another_members_failure_is_not_the_jobs(job):
     job.report(B, FAILED, exit_code=3, training=ended(A))
     job.report(A, FINISHED, exit_code=0, training=ended(A))
     assert (job.result, closing_warnings(job.job)) == ((Ending.FINISHED, 0), [])
@@ -74,7 +96,7 @@ def test_a_launch_that_trains_no_step_warns_even_without_a_known_change(job, has
     report = ended(A).model_copy(update={"step": 40, "has_trained": has_trained})
     for machine in (A, B):
         job.report(machine, FINISHED, exit_code=0, training=report)
-    assert ("no step was trained" in "".join(closing_warnings(job.job))) != has_trained
+    assert ("No step was trained" in "".join(closing_warnings(job.job))) != has_trained
 
 
 def test_a_member_that_leaves_its_loop_does_not_end_the_job_for_the_others(job):

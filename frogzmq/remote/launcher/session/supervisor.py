@@ -169,6 +169,7 @@ class Supervisor:
     # ---------------------------------------------------------------------- decisions
     def _supervise_elastic(self, now: float) -> None:
         remaining, paused = self._job.unended, self._machines_in(JobState.PAUSED)
+        failed = {machine.peer for machine in self._machines_in(JobState.FAILED)}
         if self._job.has_reached_end:
             self._decided_at = min(self._decided_at, now)
             is_late = now >= self._launched_at + LAUNCH_WINDOW_S
@@ -177,7 +178,12 @@ class Supervisor:
             if now >= self._decided_at + FINISH_GRACE_S:
                 others = [machine for machine in remaining if machine.peer not in self._job.leaders]
                 self._stop(others, f"the job finished elsewhere {FINISH_GRACE_S / 60:g} minutes ago", now)
-        elif self._machines_in(JobState.FAILED) and all(
+        elif self._job.leaders and self._job.leaders <= failed and not self._machines_in(JobState.RUNNING):
+            # A member that still runs could continue with the script's next loop.
+            self._decided_at = min(self._decided_at, now)
+            idle = self._machines_in(JobState.PAUSED, JobState.PREPARING)
+            self._stop(idle, "the team's leader has failed after its training loop", now)
+        elif failed and all(
             machine in paused and machine in self._states and not has_started(self._job.last_seen[machine])
             for machine in remaining
         ):
