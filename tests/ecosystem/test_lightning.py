@@ -350,6 +350,47 @@ def test_training_resumes_after_all_members_were_killed(members, tmp_path):
     assert len(list(tmp_path.glob("a/lightning_logs/*/checkpoints/*.ckpt"))) == 1
 
 
+def fit_until_sigterm(directory, name, crashes=False, **options):
+    """With ``crashes``, die in step 3 once the other member has begun it."""
+    import lightning.pytorch as pl
+
+    from frogzmq.integrations.lightning import TeamStrategy
+
+    flags = Flags(directory)
+
+    class Observer(pl.Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step == 3 and crashes:
+                flags.wait("began")
+                os.kill(os.getpid(), signal.SIGKILL)
+            if trainer.global_step == 3:
+                flags.set("began")
+
+        def on_exception(self, trainer, module, exception):
+            note(type(exception).__name__)
+
+    strategy = TeamStrategy(whole_batches=False, follow=False, checkpoint=directory / name, **options)
+    trainer = pl.Trainer(strategy=strategy, callbacks=[Observer()], max_epochs=1, **BARE)
+    trainer.fit(make_module(), DataLoader(TRAIN, BATCH))
+
+
+@pytest.mark.parametrize("has_trained", [False, True], ids=["at the start", "after a loss"])
+def test_a_waiting_member_obeys_sigterm(members, tmp_path, has_trained):
+    run = partial(fit_until_sigterm, tmp_path)
+    if has_trained:
+        waiting, _ = members.start(
+            partial(run, "a", alone="wait"), partial(run, "b", crashes=True, alone="wait")
+        )
+    else:
+        (waiting,) = members.start(partial(run, "a", nnodes="2:4"))
+    members.collect_until(lambda: "Waiting for more" in waiting.log or waiting.has_exited)
+    waiting.process.terminate()
+    members.finish()
+    assert waiting.notes == ["SIGTERMException"]
+    assert "Traceback" not in waiting.log
+    assert any(tmp_path.glob("a/step-*03.json")) == has_trained
+
+
 @pytest.mark.soak
 def test_one_member_can_stop_all_within_an_epoch(members, tmp_path):
     run = partial(member, tmp_path, max_epochs=3)

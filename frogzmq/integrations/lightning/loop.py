@@ -24,8 +24,8 @@ from frogzmq.integrations.lightning.checkpoints import ModelFiles, continue_if_t
 from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.cli import ConfigFiles
 from frogzmq.integrations.lightning.loggers import LeaderLogger
-from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress, SharedProgress, set_counters, set_epoch
+from frogzmq.integrations.lightning.sigterm import ending_waits, raise_if_terminated
 from frogzmq.integrations.lightning.step import StepDiscarded, StepRunner
 from frogzmq.integrations.lightning.validation import restore_metrics, validate
 from frogzmq.integrations.loaders import take_apart
@@ -97,10 +97,11 @@ class FitLoop:
         trainer.fit_loop._data_fetcher = None
         trainer.fit_loop.reset()
         with self.runner.installed():
-            try:
-                has_trained = self._train(steps)
-            finally:
-                self.team.leave()
+            with ending_waits(trainer, self.team):
+                try:
+                    has_trained = self._train(steps)
+                finally:
+                    self.team.leave()
             self._finish(has_trained)
 
     def _train(self, steps: Iterator[Any]) -> bool:
@@ -118,8 +119,7 @@ class FitLoop:
         set_epoch(trainer, self._current_epoch())
         trainer.fit_loop.on_run_start()
         while step is not None:
-            if trainer.received_sigterm:
-                raise lookup(trainer, "utilities.exceptions.SIGTERMException")
+            raise_if_terminated(trainer)
             with suppress(StepDiscarded):
                 self._run_step(step)
             step = next(steps, None)
