@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -21,18 +22,20 @@ from frogzmq.config import (
     mutable_environment,
     runtime_dir,
     state_dir,
+    xdg_dir,
 )
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.files import expand_path, explain_os_errors, write_atomic
+from frogzmq.files import expand_path, explain_os_errors, read_json, write_atomic
 from frogzmq.fleet import service_hosts, systemd
 from frogzmq.fleet.login_shell import worker_variables
 from frogzmq.fleet.service_hosts import ServiceHosts
 from frogzmq.fleet.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
 from frogzmq.platform import local_socket, processes
 from frogzmq.platform.files import current_user, make_private_dir
-from frogzmq.remote.worker.settings import Policy, describe_allowed
+from frogzmq.remote.worker.settings import Policy, describe_allowed, worker_dir
 from frogzmq.runtime.directories import machine_name
 from frogzmq.runtime.upgrade import has_worker
+from frogzmq.store.settings import RECORD_NAME
 from frogzmq.wire.launch import JobState
 from frogzmq.wire.reports import printable
 
@@ -127,12 +130,18 @@ def uninstall(
     force: Annotated[bool, typer.Option("--force", help="Stop the peer even if jobs are using it.")] = False,
     worker: Annotated[bool, typer.Option("--worker", help="Remove only the worker's service.")] = False,
 ) -> None:
-    """Stop and remove the services. This machine's key, known hosts and settings are kept."""
+    """Stop and remove the services, and list the files that stay, such as this machine's key."""
     named = [WORKER_UNIT_NAME] if worker else [WORKER_UNIT_NAME, UNIT_NAME]
-    units = [unit for unit in named if _is_installed(unit)]
-    if not units:
+    state = state_dir(_directory())  # while the peer still runs
+    if units := [unit for unit in named if _is_installed(unit)]:
+        _uninstall_units(units, force=force)
+    else:
         print("The service is not installed on this machine.")
-        return
+    if not worker:
+        _print_remaining_files(state)
+
+
+def _uninstall_units(units: list[str], *, force: bool) -> None:
     reachable = not systemd.unavailable_reason()
     if reachable and not force:
         _refuse_if_busy(units)
@@ -147,8 +156,28 @@ def uninstall(
         )
         return
     systemctl("daemon-reload")
-    if not worker and systemd.is_lingering():
+    if UNIT_NAME in units and systemd.is_lingering():
         print("Lingering stays on, as other services may need it. To turn it off: loginctl disable-linger")
+
+
+def _print_remaining_files(state: Path) -> None:
+    store = state / "store"
+    with suppress(
+        ConfigError, KeyError, TypeError
+    ):  # there is a record only if the settings change the store
+        store = Path(read_json(state / RECORD_NAME, "record of the store's settings")["directory"])
+    data, link = xdg_dir("XDG_DATA_HOME", ".local/share"), Path.home() / ".local" / "bin" / "frogzmq"
+    paths = {
+        "Keys, pairings and job history": state,
+        "The store of models, data and code": store,
+        "The worker's jobs, results and environments": worker_dir(state),
+        "Settings": systemd.hosts_path().parent,
+        "The installation that `frogzmq add` made": data / "frogzmq" if data else None,
+        "The link to the command": link if link.is_symlink() else None,
+    }
+    if lines := [f"  {what}: {path}" for what, path in paths.items() if path and os.path.lexists(path)]:
+        print("These stay on this machine:", *lines, sep="\n")
+        print("To remove frogzmq, delete them, unless another machine shares them.")
 
 
 @app.command()

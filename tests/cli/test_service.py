@@ -28,7 +28,7 @@ from frogzmq.cli.main import app
 from frogzmq.client import Client
 from frogzmq.client.peer_query import PeerQuery
 from frogzmq.compat import module_command
-from frogzmq.config import locate_runtime_dir, runtime_dir
+from frogzmq.config import locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable
 from frogzmq.fleet.systemd import systemctl
 from frogzmq.keys.keys import format_key, load_or_create
@@ -259,6 +259,24 @@ def test_uninstall_removes_the_files_without_a_user_bus(login: Login) -> None:
     (login.state / "no-bus").touch()
     assert "systemd could not be reached" in login.run("service", "uninstall")
     assert list(login.unit.parent.rglob("*.service")) == []
+
+
+def test_uninstall_names_the_files_that_stay(login: Login) -> None:
+    def listed(*options: str) -> list[Path]:
+        lines = login.run("service", "uninstall", *options).splitlines()
+        return [Path(line.partition(": ")[2]) for line in lines if line.startswith("  ")]
+
+    assert listed() == [login.settings.parent]
+    store, installation = login.home / "big disk", login.home / ".local/share/frogzmq"
+    link = login.home / ".local/bin/frogzmq"
+    for directory in (installation, link.parent):
+        directory.mkdir(parents=True)
+    link.symlink_to(installation / "venv-1234/bin/frogzmq")
+    login.settings.write_text(f'{LOOPBACK}store_dir = "{store}"\n')
+    login.run("service", "install", "--worker")
+    state = state_dir(runtime_dir())
+    assert listed("--worker") == []
+    assert listed() == [state, store, state / "worker", login.settings.parent, installation, link]
 
 
 def test_the_worker_is_a_second_service_that_uses_the_first_ones_peer(
