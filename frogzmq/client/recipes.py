@@ -76,11 +76,20 @@ def describe_changes(changed: Sequence[str], *, has_trained: bool, has_launcher:
         return ""
     although = f", although the following has changed: {', '.join(changed)}" if changed else ""
     if has_trained:
-        result = "Its earlier steps were trained without that change."
+        text = (
+            f"This launch continues an earlier run{although}. Its earlier steps were trained without that "
+            "change."
+        )
+        remedy = 'pass resume="never"'
     else:
-        result = "It was already complete, so no step was trained, and the model is that of the earlier run."
-    remedy = "pass --new to `frogzmq run`" if has_launcher else "use another checkpoint directory"
-    return f"This launch continues an earlier run{although}. {result} To train from the start, {remedy}."
+        text = (
+            "No step was trained, because the checkpoint's run was already complete. The model is that of "
+            f"the earlier run{although}."
+        )
+        remedy = 'pass resume="unfinished"'
+    if has_launcher:
+        remedy = "pass --new to `frogzmq run`"
+    return f"{text} To train from the start, {remedy}."
 
 
 def _file_digest(path: Path) -> str:

@@ -34,7 +34,7 @@ import subprocess, sys
 for fold in "12":
     subprocess.run([sys.executable, "train.py", "--variant", fold, *sys.argv[1:]], check=True)
 """
-CHANGED = "This launch continues an earlier run, although the following has changed: "
+CHANGED = "although the following has changed: "
 
 
 class User:
@@ -106,7 +106,8 @@ def test_a_program_that_crashed_after_train_loads_the_final_state_once_it_is_fix
     write_project(tmp_path, TRAINER)
     assert user.run("--team", "train.py") == []
     assert_complete(out)
-    assert f"{CHANGED}train.py. It was already complete, so no step was trained" in user.last_line
+    assert "warning: No step was trained" in user.last_line
+    assert f"{CHANGED}train.py." in user.last_line
     assert "--new" in user.last_line
 
 
@@ -200,7 +201,7 @@ def test_a_team_warns_that_it_has_kept_the_earlier_model_and_trains_again_with_n
     (tmp_path / "data.txt").write_text("b")
     assert user.run(*command) == []
     assert_complete(out, "a1")
-    for words in (CHANGED, "data.txt", "no step was trained", "--new"):
+    for words in (CHANGED, "data.txt", "warning: No step was trained", "--new"):
         assert words in user.last_line
     assert user.run("--new", *command) == steps_after(0)
     assert_complete(out, "b1")
@@ -229,7 +230,7 @@ def test_resume_continues_a_prepared_trainer_whose_script_does_not_ask_for_that(
     assert "--resume" in warning
     assert user.run("--resume", "train.py", "--variant", "2") == steps_after(step)
     assert read_model(out) == {"a1": step, "a2": STEPS - step}
-    assert f"{CHANGED}the arguments" in user.last_line
+    assert f"This launch continues an earlier run, {CHANGED}the arguments" in user.last_line
     assert "--new" in user.last_line
 
 

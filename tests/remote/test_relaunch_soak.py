@@ -219,7 +219,7 @@ def test_edited_data_after_a_finished_run_gets_a_warning_and_then_a_new_run(open
     lab.launch()
     assert lab.finish() == {"a1": STEPS}
     assert "data.txt" in lab.text.splitlines()[-1]
-    assert "no step was trained" in lab.text.splitlines()[-1]
+    assert "No step was trained" in lab.text.splitlines()[-1]
     lab.train("--new", "--detach")
     assert lab.finish() == {"b1": STEPS}
     assert not lab.has_warned

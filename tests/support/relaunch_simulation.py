@@ -367,7 +367,7 @@ class RelaunchSimulation(CommandedNight):
             assert is_right or has_warning, f"Exit code 0 came with another model: {steps}"
             assert not (is_right and has_warning), "The warning is false."
             has_trained = any(step.job == job.number for step in steps)
-            assert has_trained != ("no step was trained" in last_lines), "The last lines are misleading."
+            assert has_trained != ("No step was trained" in last_lines), "The last lines are misleading."
             self.seen["warning about a change" if has_warning else "right model"] += 1
 
     def _check_progress(self):
