@@ -157,7 +157,9 @@ class MemberMachine:
         merge_crash_reports(roster, beat.crashes, self.position.epoch, out)
         if beat.status.stop > self.stop_request and beat.status.phase not in GONE_PHASES:
             roster.update(replace(roster.status, stop=beat.status.stop))
-            out.append(Log(f"{event.member} reports a request to stop after the current step.", routine=True))
+            if beat.status.stop == StopRequest.PAUSE:  # `team.stop()` is an ordinary end of the run
+                text = f"{event.member} reports a request to stop after the current step."
+                out.append(Log(text, routine=True))
         if beat.status.phase == TeamPhase.STALLED and previous and previous.status.phase != TeamPhase.STALLED:
             self._extend_deadline(now)
 
