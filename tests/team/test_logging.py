@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from support.loops import BATCH, ROWS, Trainer, check_finished
 
-ROUTINE = ["Loaded the checkpoint for step 1", "joined at step", "This member trains on", "Local batch sizes"]
+ROUTINE = ["Loaded the checkpoint for step 1", "joined at step", "This member trains on"]
 
 
 def train(directory, steps):
@@ -30,3 +30,10 @@ def test_the_warning_level_hides_a_join_and_a_resume_but_not_a_lost_member(scrip
     assert f"{victim} was lost at step" in survivor.log
     for text in ROUTINE:
         assert (text in survivor.log) == (level == logging.NOTSET), text
+
+
+@pytest.mark.parametrize("level", [logging.NOTSET, logging.DEBUG], ids=["default", "debug"])
+def test_only_the_debug_level_has_the_batch_split(scripted, tmp_path, caplog, level):
+    caplog.set_level(level, "frogzmq.team")
+    scripted.run(*(partial(train, tmp_path / name, 3) for name in "ab"))
+    assert ("Local batch sizes from step 1" in caplog.text) == (level == logging.DEBUG)

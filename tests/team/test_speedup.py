@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ from frogzmq.team.context import TeamContext
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.division import Division
 from frogzmq.team.gradients import timing
-from frogzmq.team.gradients.messages import StepLogger
+from frogzmq.team.gradients.messages import ADVICE_AFTER_S, StepLogger
 from frogzmq.team.gradients.speedup import SpeedupMeter, slow_member
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
@@ -80,29 +81,60 @@ def test_dividing_by_cost_keeps_four_members_busy():
     assert sum(costs) / sum(step_times(lambda _: [1.0] * 4, 100, Samples(32, costs))) > 3.9
 
 
-def logged_speed(work, speeds, network_s, allows_idle=True, update_s=0.0, overhead_s=0.0):
-    """Return the estimate and the messages after steps in which the members compute ``work``."""
-    compute = [each / speed for each, speed in zip(work, speeds, strict=True)]
-    exchanged_s = max(compute) + network_s
-    reports = [
-        StepReport(
-            check=0,
-            speed=speed,
-            step_s=exchanged_s + update_s + overhead_s,
-            waited_s=exchanged_s - seconds,
-            overhead_s=overhead_s,
+class LoggedTeam:
+    """The log of one member, whose clock advances by the durations of the steps."""
+
+    def __init__(self, members, allows_idle=True, rank=0):
+        self.now = 0.0
+        self.messages = []
+        self.logger = StepLogger(self._log, Division(), lambda: self.now)
+        self._allows_idle = allows_idle
+        self.form_view(members, rank)
+
+    def _log(self, text, routine=False):
+        self.messages.append(text)
+
+    def form_view(self, members, rank=0):
+        batcher = SimpleNamespace(
+            allows_idle=self._allows_idle, smallest_share=1, members=members, is_whole=False
         )
-        for speed, seconds in zip(speeds, compute, strict=True)
-    ]
-    batcher = SimpleNamespace(allows_idle=allows_idle, batch_size=sum(work), smallest_share=1)
-    steps = SimpleNamespace(batcher=batcher, names="abc"[: len(work)], speedup=SpeedupMeter(len(work)))
-    steps.gradient = GradientSize(1000, 32)
-    messages = []
-    logger = StepLogger(lambda text, routine=False: messages.append(text), Division())
-    for _ in range(50):
-        steps.speedup.record(work, reports)
-        logger.log_speed(steps, reports)
-    return steps.speedup.estimate, messages
+        batcher.typical_sizes = lambda: [1] * members
+        self.steps = SimpleNamespace(
+            batcher=batcher,
+            names="abc"[:members],
+            speedup=SpeedupMeter(members),
+            gradient=GradientSize(1000, 32),
+            payoff=SimpleNamespace(step_s=0.0),
+            view=SimpleNamespace(rank=rank),
+        )
+        self.logger.log_division(self.steps)
+
+    def run(self, seconds, work, speeds, network_s, update_s=0.0, overhead_s=0.0):
+        """Take steps in which the members compute ``work``, and return the new messages."""
+        compute = [each / speed for each, speed in zip(work, speeds, strict=True)]
+        exchanged_s = max(compute) + network_s
+        step_s = exchanged_s + update_s + overhead_s
+        reports = [
+            StepReport(
+                check=0, speed=speed, step_s=step_s, waited_s=exchanged_s - own_s, overhead_s=overhead_s
+            )
+            for speed, own_s in zip(speeds, compute, strict=True)
+        ]
+        self.steps.batcher.batch_size = sum(work)
+        self.steps.payoff.step_s = step_s
+        self.messages = []
+        for _ in range(round(seconds / step_s)):
+            self.now += step_s
+            self.steps.speedup.record(work, reports)
+            self.logger.log_speed(self.steps, reports)
+        return self.messages
+
+
+def logged_speed(work, speeds, network_s, allows_idle=True, **durations):
+    """Return the estimate and the messages after ten minutes of such steps."""
+    team = LoggedTeam(len(work), allows_idle)
+    messages = team.run(600, work, speeds, network_s, **durations)
+    return team.steps.speedup.estimate, messages
 
 
 def test_the_speedup_counts_the_time_that_one_member_would_also_need():
@@ -155,22 +187,89 @@ def test_a_lone_member_has_no_speedup():
     assert logged_speed([8], [8.0], 0.0) == (None, [])
 
 
-def test_a_slow_network_is_named_once_with_its_remedies():
-    _, (message,) = logged_speed([4, 4], [4.0, 4.0], network_s=3.0)
-    assert "is at most 0.50 times as fast" in message
-    assert all(word in message for word in ("wait for the network", "Accumulate", "bits=8", "DiLoCo"))
+SLOW_NETWORK = [4, 4], [40.0, 40.0], 0.3
+SLOW_MEMBER = [7, 1], [100.0, 1.0], 0.01
+NO_PROBLEM = [4, 4], [4.0, 4.0], 0.01
+
+
+def test_a_slow_network_is_named_once_after_a_minute_with_one_remedy():
+    team = LoggedTeam(2)
+    (speed,) = team.run(ADVICE_AFTER_S, *SLOW_NETWORK)
+    assert speed == "The team is at most 0.50 times as fast as its fastest member, a, would be alone."
+    assert team.run(600, *SLOW_NETWORK) == [
+        "The team is slower than its fastest member would be alone. The members wait for the network. Use a "
+        "larger global batch."
+    ]
+    team.form_view(2)
+    assert team.run(600, *SLOW_NETWORK) == []
+
+
+@pytest.mark.parametrize("interruption", ["good steps", "new view"])
+def test_an_interruption_restarts_the_wait_for_advice(interruption):
+    team = LoggedTeam(2, allows_idle=False)
+    team.run(ADVICE_AFTER_S - 5, *SLOW_MEMBER)
+    if interruption == "new view":
+        team.form_view(2)
+    else:
+        assert team.run(2, [40, 40], [40.0, 40.0], 0.01) == []
+        team.steps.speedup = SpeedupMeter(2)  # its average would still show a slowdown
+    assert team.run(ADVICE_AFTER_S - 5, *SLOW_MEMBER) == []
+    assert len(team.run(10, *SLOW_MEMBER)) == 1
+
+
+def test_a_slow_member_that_joins_is_named_after_earlier_advice():
+    team = LoggedTeam(2, allows_idle=False)
+    assert len(team.run(600, *SLOW_NETWORK)) == 2
+    team.form_view(3)
+    (advice,) = team.run(600, [4, 3, 1], [100.0, 100.0, 1.0], 0.01)
+    assert advice.startswith("c makes the steps")
+
+
+def test_later_speeds_and_the_tuning_options_have_the_debug_level(caplog):
+    caplog.set_level(logging.DEBUG, "frogzmq.team")
+    team = LoggedTeam(2)
+    assert len(team.run(60, *NO_PROBLEM)) == 1
+    assert caplog.messages == []
+    team.form_view(2)
+    assert team.run(30, *SLOW_NETWORK) == []
+    speed, options = caplog.messages
+    assert "is at most 0.50 times as fast" in speed
+    assert all(word in options for word in ("wait for the network", "larger", "bf16", "bits=8", "DiLoCo"))
+    assert {record.levelno for record in caplog.records} == {logging.DEBUG}
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_one_member_has_the_tuning_options_for_monitors_while_a_slowdown_lasts(rank):
+    team = LoggedTeam(2, rank=rank)
+    team.run(ADVICE_AFTER_S, *SLOW_NETWORK)
+    assert team.logger.tuning_options == ""
+    team.run(10, *SLOW_NETWORK)
+    assert ("bits=8" in team.logger.tuning_options) == (rank == 0)
+    team.run(600, *NO_PROBLEM)
+    assert team.logger.tuning_options == ""
 
 
 def test_an_idle_member_is_named_if_it_only_adds_the_exchange():
-    _, (message,) = logged_speed([8, 0], [8.0, 0.1], network_s=0.1)
-    assert "There is no work for b, but the gradients still cross the network. Accumulate" in message
+    _, (_, advice) = logged_speed([8, 0], [8.0, 0.1], network_s=0.1)
+    assert "There is no work for b, but the gradients still cross the network. Use a larger" in advice
 
 
 def test_a_slow_member_that_must_compute_is_named():
-    _, (warning, message) = logged_speed([7, 1], [100.0, 1.0], network_s=0.01, allows_idle=False)
-    assert warning.startswith("b makes the steps 12.5 times as long as they would be without it")
-    assert "is at most 0.08 times as fast" in message
-    assert "The others wait for b." in message
+    _, (speed, advice) = logged_speed(*SLOW_MEMBER, allows_idle=False)
+    assert "is at most 0.08 times as fast" in speed
+    assert advice.startswith("b makes the steps 11.2 times as long as they would be without it")
+    assert advice.endswith("on every member. Stop that member.")
+
+
+def test_a_slow_member_that_may_be_idle_is_only_named_as_the_cause():
+    _, (_, advice) = logged_speed(*SLOW_MEMBER)
+    assert advice.endswith("The others wait for b. Use a larger global batch.")
+
+
+def test_a_member_is_not_blamed_for_milliseconds_of_a_long_step():
+    """A tiny model's passes take about as long for any share, so equal members can drift to 127 and 1."""
+    _, messages = logged_speed([127, 1], [127 / 0.001, 1 / 0.005], 0.02, allows_idle=False, update_s=0.1)
+    assert not any("Stop" in message for message in messages)
 
 
 def test_a_member_that_helps_is_not_called_slow():

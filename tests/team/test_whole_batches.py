@@ -192,7 +192,8 @@ def train_without_micro_batches():
     return trainer.result()
 
 
-def test_a_loop_without_micro_batches_keeps_its_placeholder_and_names_the_slow_member(scripted):
+def test_a_loop_without_micro_batches_keeps_its_placeholder_and_names_the_slow_member(scripted, monkeypatch):
+    monkeypatch.setattr("frogzmq.team.gradients.messages.ADVICE_AFTER_S", 0.0)
     fast, slow = scripted.run(*[train_without_micro_batches] * 2, speeds=[100, 1])
     assert fast.notes == slow.notes == STOCK
     assert check_finished(fast, slow).state == pytest.approx(single_process([[each] for each in STOCK]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 
@@ -11,46 +12,91 @@ from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
+from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.events import LISTED_MEMBERS, LogFunction
 from frogzmq.team.schedule import Spans
 from frogzmq.text import format_duration, list_some
 from frogzmq.wire.team import StepReport
 
-# Local batch sizes are logged at most this often, and only if one changed by this fraction of the batch.
+logger = logging.getLogger(__name__)
+
+ADVICE_AFTER_S = 60.0  # for which a problem must have been present in every step
+# The debug level has the local batch sizes at most this often, if one changed by this fraction of the batch.
 SHARES_INTERVAL_S = 30.0
 SHARES_MIN_CHANGE = 0.1
 SHARES_MIN_SAMPLES = 2  # in a small batch, single samples move back and forth
 # After this many messages about skipped samples, at most one is logged per interval.
 SKIP_MESSAGES = 50
 SKIP_INTERVAL_S = 10.0
-# The speedup is logged for each membership, and at most this often if it has changed by this fraction.
+# The debug level has each view's speedup, and again at most this often if it has changed by this fraction.
 SPEEDUP_INTERVAL_S = 300.0
 SPEEDUP_MIN_CHANGE = 0.2
 LISTED_SHARES = 8
+_SLOWDOWN = "slowdown"  # the topic of the advice for a team that is slower than its fastest member
 
 
-def _slowdown_advice(speedup: Speedup, steps: ViewSteps) -> str:
-    names = steps.names
-    exchange = option("exchange=")
+def _debug(text: str) -> None:
+    if logger.isEnabledFor(logging.DEBUG):
+        with above_progress_bars():
+            logger.debug("%s", text)
+
+
+def _slowdown_cause(speedup: Speedup, names: list[str]) -> str:
     if speedup.bottleneck is not None:
-        return (
-            f"The others wait for {names[speedup.bottleneck]}. Accumulate more batches per step, stop that "
-            f"member, or pass {exchange} to use DiLoCo."
-        )
-    remedy = "Accumulate more batches per step."
-    for name, saved_s in steps.gradient.savings(speedup.network_s).items():
-        remedy += f" The lossy {option(name)} would save about {format_duration(saved_s)} per step."
-    remedy += f" If that is not enough, pass {exchange} to use DiLoCo, which changes the result."
+        return f"The others wait for {names[speedup.bottleneck]}."
     if len(speedup.idle) == len(names) - 1:
         idle = list_some([names[rank] for rank in speedup.idle], LISTED_MEMBERS)
-        return f"There is no work for {idle}, but the gradients still cross the network. {remedy}"
-    return f"The members wait for the network. {remedy}"
+        return f"There is no work for {idle}, but the gradients still cross the network."
+    return "The members wait for the network."
+
+
+def _tuning_options(speedup: Speedup, steps: ViewSteps) -> str:
+    """Return why a team is slower than its fastest member, and everything that would help."""
+    text = f"{_slowdown_cause(speedup, steps.names)} Use a larger global batch."
+    if speedup.bottleneck is None:
+        for name, saved_s in steps.gradient.savings(speedup.network_s).items():
+            text += f" The lossy {option(name)} would save about {format_duration(saved_s)} per step."
+    return (
+        f"{text} If that is not enough, pass {option('exchange=')} to use DiLoCo, which changes the result."
+    )
+
+
+def _problems(steps: ViewSteps, reports: list[StepReport]) -> dict[str, str]:
+    """Return the advice that applies to the latest step, by topic. The most specific comes first."""
+    problems = {}
+    batcher, speedup = steps.batcher, steps.speedup.estimate
+    if steps.speedup.is_warm and not batcher.allows_idle:
+        paces = reported_paces(reports)
+        if slow := slow_member(paces, batcher.batch_size, batcher.smallest_share, steps.payoff.step_s):
+            name = steps.names[slow[0]]
+            problems[name] = (
+                f"{name} makes the steps {slow[1]:.1f} times as long as they would be without it, because "
+                "this loop computes a batch on every member. Stop that member."
+            )
+    if speedup is not None and speedup.is_slowdown:
+        problems[_SLOWDOWN] = (
+            "The team is slower than its fastest member would be alone. "
+            f"{_slowdown_cause(speedup, steps.names)} Use a larger global batch."
+        )
+    return problems
 
 
 class StepLogger:
-    def __init__(self, log: LogFunction, division: Division) -> None:
+    """Logs the steps of one member's loop. ``clock`` decides when a message is due.
+
+    Attributes:
+        tuning_options: What monitors show about a lasting slowdown. Only the first rank of a view has any.
+    """
+
+    def __init__(
+        self, log: LogFunction, division: Division, clock: Callable[[], float] = time.perf_counter
+    ) -> None:
         self._log = log
         self._division = division
+        self._clock = clock
+        self.tuning_options = ""
+        self._problem_since: dict[str, float] = {}  # by topic
+        self._has_advised = False  # in the current view
         self._topics: set[str] = set()  # of the messages that are logged only once
         self._logged_speedup = 0.0
         self._speedup_due_at = 0.0
@@ -60,10 +106,10 @@ class StepLogger:
         self._omitted_messages = 0
         self._skip_due_at = 0.0
 
-    def _log_once(self, topic: str, text: str) -> None:
+    def _log_once(self, topic: str, text: str, *, routine: bool = False) -> None:
         if text and topic not in self._topics:
             self._topics.add(topic)
-            self._log(text)
+            self._log(text, routine=routine)
 
     def log_placeholder_weights(self) -> None:
         self._log_once(
@@ -76,6 +122,8 @@ class StepLogger:
         """Log what follows from the way in which a new view divides its steps."""
         batcher = steps.batcher
         self._logged_speedup = 0.0
+        self._problem_since = {}
+        self._has_advised = False
         if batcher.members == 1:
             return
         batches = len(batcher.typical_sizes())
@@ -96,27 +144,26 @@ class StepLogger:
             )
 
     def log_speed(self, steps: ViewSteps, reports: list[StepReport]) -> None:
-        batcher = steps.batcher
-        paces = reported_paces(reports)
-        must_compute = steps.speedup.is_warm and not batcher.allows_idle
-        if must_compute and (slow := slow_member(paces, batcher.batch_size, batcher.smallest_share)):
-            name = steps.names[slow[0]]
-            self._log_once(
-                name,
-                f"{name} makes the steps {slow[1]:.1f} times as long as they would be without it, because "
-                "this loop computes a batch on every member. Stop that member, or use a larger global batch.",
-            )
-        if (speedup := steps.speedup.estimate) is not None:
-            self._log_speedup(speedup, steps)
+        """Log the team's speed, and advice about a problem that has lasted."""
+        now, speedup = self._clock(), steps.speedup.estimate
+        if speedup is not None:
+            self._log_speedup(speedup, steps, now)
+        problems = _problems(steps, reports)
+        self._problem_since = {topic: self._problem_since.get(topic, now) for topic in problems}
+        lasting = [topic for topic, since in self._problem_since.items() if now - since >= ADVICE_AFTER_S]
+        if lasting and not self._has_advised:
+            self._has_advised = True
+            self._log_once(lasting[0], problems[lasting[0]])
+        self.tuning_options = ""
+        if speedup is not None and _SLOWDOWN in lasting and steps.view.rank == 0:
+            self.tuning_options = _tuning_options(speedup, steps)
 
-    def _log_speedup(self, speedup: Speedup, steps: ViewSteps) -> None:
-        now = time.monotonic()
+    def _log_speedup(self, speedup: Speedup, steps: ViewSteps, now: float) -> None:
         logged = self._logged_speedup
         has_changed = (
             now >= self._speedup_due_at and abs(speedup.factor - logged) > SPEEDUP_MIN_CHANGE * logged
         )
-        needs_advice = round(speedup.factor, 2) < 1 and "slowdown" not in self._topics
-        if logged and not (has_changed or needs_advice):
+        if logged and not has_changed:
             return
         self._logged_speedup = speedup.factor
         self._speedup_due_at = now + SPEEDUP_INTERVAL_S
@@ -124,13 +171,14 @@ class StepLogger:
             f"The team is at most {speedup.factor:.2f} times as fast as its fastest member, "
             f"{steps.names[speedup.fastest]}, would be alone."
         )
-        if needs_advice:
-            self._log_once("slowdown", f"{text} {_slowdown_advice(speedup, steps)}")
-        else:
-            self._log(text, routine=True)
+        if "speed" in self._topics:
+            _debug(text)
+        self._log_once("speed", text, routine=True)
+        if speedup.is_slowdown:
+            _debug(_tuning_options(speedup, steps))
 
     def log_shares(self, steps: ViewSteps, step: int) -> None:
-        now = time.monotonic()
+        now = self._clock()
         members_changed = list(self._logged_shares) != steps.names
         if not members_changed and now < self._shares_due_at:
             return
@@ -142,7 +190,7 @@ class StepLogger:
             # The first steps of a new member are slow, so its share changes again soon.
             self._shares_due_at = now + SHARES_INTERVAL_S / (10 if members_changed else 1)
             listed = list_some([f"{share} on {name}" for name, share in shares.items()], LISTED_SHARES)
-            self._log(f"Local batch sizes from step {step}: {listed}.", routine=True)
+            _debug(f"Local batch sizes from step {step}: {listed}.")
 
     def log_skipped(
         self, steps: ViewSteps, reports: list[StepReport], step: int, indices: Callable[[Spans], list[int]]
@@ -160,7 +208,7 @@ class StepLogger:
                 )
 
     def _log_skip(self, text: str) -> None:
-        now = time.monotonic()
+        now = self._clock()
         self._skip_messages += 1
         if self._skip_messages > SKIP_MESSAGES and now < self._skip_due_at:
             self._omitted_messages += 1

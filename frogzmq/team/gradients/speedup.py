@@ -34,6 +34,10 @@ class Speedup(NamedTuple):
     idle: list[int]
     network_s: float
 
+    @property
+    def is_slowdown(self) -> bool:
+        return round(self.factor, 2) < 1  # as it is printed
+
 
 class SpeedupMeter:
     """Averages the steps of one view. All members give it the same inputs, so they get the same estimate."""
@@ -78,13 +82,20 @@ class SpeedupMeter:
         return self._steps >= WARM_UP_STEPS
 
 
-def slow_member(speeds: Speeds, batch_size: int, smallest_share: int) -> tuple[int, float] | None:
-    """Return a rank whose smallest share makes the steps much longer than without it, and by what factor."""
+def slow_member(
+    speeds: Speeds, batch_size: int, smallest_share: int, step_s: float = 0.0
+) -> tuple[int, float] | None:
+    """Return a rank whose smallest share makes the steps much longer than without it, and by what factor.
+
+    ``step_s`` is the measured duration of a step, if it is known. The speeds cover only the forward and
+    backward passes. If those are a small part of the step, even equal members can differ widely in them.
+    """
     paces = as_paces(speeds)
     if len(paces) == 1 or not all(pace.speed for pace in paces):
         return None
     least_s = [pace.seconds(smallest_share, smallest_share) for pace in paces]
     slowest = least_s.index(max(least_s))
     others_speed = sum(pace.top_speed for rank, pace in enumerate(paces) if rank != slowest)
-    factor = least_s[slowest] / max(batch_size / others_speed, min(least_s))
+    rest_s = max(step_s - least_s[slowest], 0.0)
+    factor = (least_s[slowest] + rest_s) / (max(batch_size / others_speed, min(least_s)) + rest_s)
     return (slowest, factor) if factor >= SLOW_MEMBER_FACTOR else None

@@ -88,7 +88,7 @@ def test_the_adapter_arrives_through_tunnels_that_are_cut(lab, tmp_path):
         return int(re.search(r"eth0: *(\d+)", laptop.run("cat", "/proc/net/dev"))[1])
 
     command = laptop.start("sh", "-c", FINE_TUNE, **shell(laptop))
-    read_until(command, "[ws1", "[ws2", "Local batch sizes")
+    read_until(command, "[ws1", "[ws2", "joined at step")
     gate.cut_connections()
     slow_link = "tc qdisc replace dev eth0 root tbf rate 8mbit burst 32k latency 100ms"
     subprocess.run(lab.lan.command(lab.names.index("gate"), slow_link.split()), check=True)
