@@ -37,12 +37,14 @@ if TYPE_CHECKING:
         VersionMismatch,
         WireError,
     )
+    from frogzmq.team.state.best import BestWeights
     from frogzmq.team.state.checkpoint import Checkpoint
     from frogzmq.team.team import Team
 
 __version__ = "0.13.0"
 
 __all__ = [
+    "BestWeights",
     "Checkpoint",
     "Client",
     "ConfigError",
@@ -77,6 +79,7 @@ __all__ = [
 
 # The module that defines each lazily imported name. All other names come from `frogzmq.errors`.
 _LAZY_MODULES = {
+    "BestWeights": "frogzmq.team.state.best",
     "Checkpoint": "frogzmq.team.state.checkpoint",
     "Client": "frogzmq.client",
     "Options": "frogzmq.client.options",

@@ -43,6 +43,10 @@ class TeamOptions:
         if unknown := values.keys() - set(TEAM_OPTIONS):
             name, known = min(unknown), ", ".join(TEAM_OPTIONS)
             raise ConfigError(f"{caller}: There is no option {name}. The options of a team are {known}.")
+        if isinstance(values.get("resume"), str) and "checkpoint" not in values:
+            raise ConfigError(
+                f'{caller}: resume= needs a directory. Also pass one, as in checkpoint="out/checkpoint".'
+            )
         self._caller = caller
         self.program_run = program_run
         self.values = {"frozen": "verify", **values}

@@ -2,7 +2,9 @@
 
 ``chunks/DIGEST``       tensor data, shared by all checkpoints that contain it
 ``step-N.json``         the manifest of the checkpoint for step N
-``step-N.superseded``   a manifest from before a rollback or ``--new``, kept until training reaches step N
+``step-N.superseded``   a manifest from before a rollback, kept until training reaches step N
+``step-N.previous``     a manifest of the run that a new one has replaced, kept until another is replaced
+``step-N.finishing``    an empty file, until the leader's code after the loop has succeeded
 ``step-N.damaged``      a manifest that could not be loaded
 ``HOST-RANDOM.pending`` a copy of the manifest that a process is saving
 ``lock``                serializes the processes that share the directory
@@ -51,6 +53,7 @@ T = TypeVar("T")
 # In a trainer's output directory. Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"
 KEPT_CHECKPOINTS = 2
+PREVIOUS_SUFFIX = ".previous"
 DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
 ABANDONED_AFTER_S = 3600.0  # the age at which another machine's pending manifest is ignored
 CONCURRENT_WRITES = 32  # the threads mostly wait for fsync, which file systems can batch
@@ -86,8 +89,8 @@ class CheckpointFiles:
         """Reserve the directory for this process's line of a sweep, if any, or raise ``ConfigError``."""
         claim_for_sweep_line(self.directory, self.has_checkpoints)
 
-    def has_checkpoints(self) -> bool:
-        return self.directory.is_dir() and bool(self.manifest_paths())
+    def has_checkpoints(self, suffix: str = ".json") -> bool:
+        return self.directory.is_dir() and bool(self.manifest_paths(suffix))
 
     def prepare(self) -> str:
         """Create the directory if needed. Return why it cannot be written, or "" if it can.
@@ -121,10 +124,10 @@ class CheckpointFiles:
             raise self._cannot("read", error) from None
         return sorted((path for path in paths if path.suffix == suffix), reverse=True)
 
-    def saved(self) -> list[SavedCheckpoint]:
+    def saved(self, suffix: str = ".json") -> list[SavedCheckpoint]:
         """Return the checkpoints that are not known to be damaged, highest step first. No chunk is read."""
         found = []
-        for path, text in self._read_manifests().items():
+        for path, text in self._read_manifests(suffix).items():
             if text != self._damaged.get(path):
                 with _unless_deleted():
                     saved_at = path.stat().st_mtime
@@ -150,10 +153,16 @@ class CheckpointFiles:
                     found[path.stem] = np.fromfile(path, np.uint8)
         return found
 
-    def load(self, read: Callable[[StateManifest], T | None]) -> T | None:
+    def load(
+        self,
+        read: Callable[[StateManifest], T | None],
+        suffix: str = ".json",
+        accepts: Callable[[StateManifest], bool] | None = None,
+    ) -> T | None:
         """Load the newest intact checkpoint, or return None if there is none. Needs no write access.
 
         ``read`` loads and verifies the chunks of a manifest. It returns None if one is missing or damaged.
+        If ``accepts`` is given, all other manifests are ignored.
         """
         with ExitStack() as stack:
             with suppress(OSError):
@@ -161,9 +170,10 @@ class CheckpointFiles:
             try:
                 # Without the lock, a concurrent save can prune a checkpoint while it is being read.
                 for _ in range(LOAD_ATTEMPTS):
-                    manifests = self._read_manifests()
-                    content = self._load_newest(manifests, read)
-                    if not self._damaged or manifests == self._read_manifests():
+                    manifests = self._read_manifests(suffix)
+                    selected = _select(manifests, accepts) if accepts else manifests
+                    content = self._load_newest(selected, read)
+                    if not self._damaged or manifests == self._read_manifests(suffix):
                         break
             except OSError as error:
                 raise self._cannot("read", error) from None
@@ -297,21 +307,32 @@ class CheckpointFiles:
                         renamed.name,
                     )
 
-    def supersede_all(self, is_kept: Callable[[StateManifest], bool]) -> list[Path]:
-        """Set aside the checkpoints of an earlier run, as after a rollback, and return their new paths."""
-        renamed = []
-        with self._editing():
-            for path, text in reversed(self._read_manifests().items()):  # a crash leaves the newest in place
-                if not any(map(is_kept, _parse([text]))):
-                    renamed.append(path.with_suffix(".superseded"))
-                    files.replace(path, renamed[-1])
-        return renamed
+    def switch_run(self, belongs: Callable[[StateManifest], bool]) -> list[Path]:
+        """Make the manifests that belong to a run the current ones. Return the new paths of the others.
 
-    def mark_finished(self) -> None:
-        """Record in the newest checkpoint that the program which saved it has ended well."""
+        Those become the previous run, and replace the one that there was.
+        """
+        with self._editing():
+            current, previous = self._read_manifests(), self._read_manifests(PREVIOUS_SUFFIX)
+            others = sorted(current.keys() - _select(current, belongs))  # a crash leaves the newest in place
+            restored = _select(previous, belongs)
+            for path in previous:
+                if path in restored:
+                    files.replace(path, path.with_suffix(".superseded"))  # both runs may have this step
+                elif others:
+                    files.remove(path)
+            for path in others:
+                files.replace(path, path.with_suffix(PREVIOUS_SUFFIX))
+            for path in restored:
+                files.replace(path.with_suffix(".superseded"), path.with_suffix(".json"))
+        return [path.with_suffix(PREVIOUS_SUFFIX) for path in others]
+
+    def mark_finished(self, lineage: str | None = None) -> None:
+        """Record in the newest checkpoint that its program has ended well, unless it has another lineage."""
         with self._editing():
             for path, manifest, _ in self.saved()[:1]:
-                if (record := manifest.position.record) is not None:
+                record = manifest.position.record
+                if record is not None and lineage in (None, manifest.position.lineage):
                     record = record.model_copy(update={"is_finished": True})
                     position = manifest.position.model_copy(update={"record": record})
                     text = manifest.model_copy(update={"position": position}).model_dump_json()
@@ -339,7 +360,8 @@ class CheckpointFiles:
         for path in self._pending_paths():
             with _unless_deleted():
                 texts.append(path.read_bytes())
-        texts += [*self._read_manifests().values(), *self._read_manifests(".superseded").values()]
+        for suffix in (".json", ".superseded", PREVIOUS_SUFFIX):
+            texts += self._read_manifests(suffix).values()
         return _digests(_parse(texts))
 
     def _prune_chunks(self, previously_used: set[str] | None) -> None:
@@ -418,6 +440,10 @@ def _parse(texts: Iterable[bytes]) -> list[StateManifest]:
         with suppress(ValidationError):
             manifests.append(StateManifest.model_validate_json(text))
     return manifests
+
+
+def _select(manifests: dict[Path, bytes], accepts: Callable[[StateManifest], bool]) -> dict[Path, bytes]:
+    return {path: text for path, text in manifests.items() if any(map(accepts, _parse([text])))}
 
 
 def _digests(manifests: list[StateManifest]) -> set[str]:

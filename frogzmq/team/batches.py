@@ -11,6 +11,7 @@ from torch import Tensor
 
 from frogzmq.errors import ConfigError
 from frogzmq.team.data.feed import BatchFeed
+from frogzmq.team.progress_bars import bar_around
 from frogzmq.team.schedule import Spans, count, union
 
 _LIGHTNING_MODULES = ("lightning.pytorch.", "pytorch_lightning.")
@@ -36,11 +37,16 @@ class Batches(Generator[Any, None, None]):
     """A member's batches for the whole run. Its length is the run's number of steps without failures."""
 
     def __init__(
-        self, batches: Generator[Any, None, None], steps: int, was_interrupted: Callable[[], bool]
+        self,
+        batches: Generator[Any, None, None],
+        steps: int,
+        was_interrupted: Callable[[], bool],
+        completed_steps: Callable[[], int],
     ) -> None:
         self._batches = batches
         self._steps = steps
         self._was_interrupted = was_interrupted
+        self._completed_steps = completed_steps
 
     def __len__(self) -> int:
         if not 0 < self._steps <= sys.maxsize:
@@ -52,14 +58,24 @@ class Batches(Generator[Any, None, None]):
 
     def __iter__(self) -> Generator[Any, None, None]:
         _check_caller(sys._getframe(1).f_globals.get("__name__", ""))
+        bar = bar_around(self, self._steps)
+        taken = 0
         # A notebook keeps this object alive after Ctrl-C, in a variable or in the last traceback. Only the
         # `for` statement refers to this generator, so it is closed at once and can leave the team.
         try:
-            for batch in self._batches:  # noqa: UP028  `yield from` would also close it after a `break`
+            for batch in self._batches:  # `yield from` would also close it after a `break`
+                self._fit(bar, taken, at_least=1)
                 yield batch
+                taken += 1
+            self._fit(bar, taken, at_least=0)
         finally:
             if self._was_interrupted():
                 self.close()
+
+    def _fit(self, bar: Any, taken: int, at_least: int) -> None:
+        """Make a bar's total the number of this member's iterations, which resumes and failures change."""
+        if bar is not None:
+            bar.total = taken + max(self._steps - self._completed_steps(), at_least)
 
     def send(self, value: None) -> Any:
         return self._batches.send(value)

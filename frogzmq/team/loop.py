@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import secrets
 import sys
+import threading
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack
@@ -18,7 +21,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import out_of_memory, schedule
 from frogzmq.team.accumulation import Accumulator
-from frogzmq.team.batches import MicroBatches
+from frogzmq.team.batches import Batches, MicroBatches
 from frogzmq.team.context import TeamContext
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.feed import BatchFeed, LocalBatch
@@ -36,6 +39,7 @@ from frogzmq.team.scaler import LossScaling
 from frogzmq.team.schedule import Spans
 from frogzmq.team.session import ENDED_EARLY, describe_crash
 from frogzmq.team.signals import SignalGuard
+from frogzmq.team.state.checkpoint.finishing import has_uncaught_exception
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.totals import reduce_totals
 from frogzmq.tensors.accelerator import describe_devices
@@ -115,6 +119,7 @@ class TrainingLoop(ABC):
         self._batch: Any = None  # the current batch, until it has been checked for padding
         self._member: TeamMember | None = None
         self._signals: SignalGuard | None = None
+        self._iterator: Callable[[], Batches | None] = lambda: None
         self.is_running = False
         self.loaded: Spans = []
         self.counted: dict[str, Spans] = {}
@@ -213,6 +218,17 @@ class TrainingLoop(ABC):
             is_probed=bool(self.source.length),
         )
 
+    def iterator(self) -> Batches:
+        """Return the iterator that runs this loop. Dropping it, as ``break`` does, leaves the team."""
+        iterator = Batches(self.run(), self.plan.total_steps, lambda: self.was_interrupted, lambda: self.step)
+        self._iterator = weakref.ref(iterator)
+        return iterator
+
+    def _close_at_exit(self) -> None:
+        """Leave a loop that a variable has kept alive, while the connections and the modules still work."""
+        if (iterator := self._iterator()) is not None:
+            iterator.close()
+
     def run(self) -> Generator[Any, None, None]:
         """Join the team, yield this member's batches, and leave."""
         pid = os.getpid()
@@ -231,6 +247,8 @@ class TrainingLoop(ABC):
         try:
             self.is_running = True
             signals.install()
+            if threading.current_thread() is threading.main_thread():
+                atexit.register(self._close_at_exit)
             out_of_memory.set_remedy(out_of_memory.remedy_for(self.plan.division))
             member.log(f"This member trains on {describe_devices(self._model.parameters())}.", routine=True)
             # A backward pass in a device thread could not be interrupted while it waits for other members.
@@ -248,12 +266,15 @@ class TrainingLoop(ABC):
             if isinstance(handled, Exception) and handled is not earlier_error and not signals.interrupted:
                 reason = describe_crash(handled)  # it still leaves cleanly, because the script may recover
                 out_of_memory.explain(handled)
+            elif os.getpid() == pid and not (signals.interrupted or has_uncaught_exception()):
+                member.warn_about_unsaved_steps()
             raise
         except (Exception, KeyboardInterrupt) as error:
             clean = False
             reason = describe_crash(error)
             raise
         finally:
+            atexit.unregister(self._close_at_exit)
             self.is_running = False
             self._batch = None
             self._loss_scaling.close()

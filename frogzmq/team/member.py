@@ -19,7 +19,8 @@ from frogzmq.team import schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.launch.machines import Launch
-from frogzmq.team.launch.training import Training
+from frogzmq.team.launch.training import Training, with_own_command
+from frogzmq.team.leaders import OtherLeader
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request, View
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
@@ -29,8 +30,10 @@ from frogzmq.team.protocol.samples import sample_warning
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
-from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, apply_option, find_start, seal
+from frogzmq.team.state.checkpoint import Checkpoint, finishing
+from frogzmq.team.state.checkpoint.choice import DirectoryChoice
+from frogzmq.team.state.checkpoint.decision import Action, Default
+from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, find_start, seal
 from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
@@ -44,7 +47,12 @@ ExchangeFunction = Callable[[View, GroupHandle], Content | events.SamplesAdded |
 
 @dataclass(frozen=True)
 class MemberOptions:
-    """The options of ``Team`` that concern membership. ``machines`` is None to accept the team's range."""
+    """The options of ``Team`` that concern membership.
+
+    Attributes:
+        machines: None to accept the team's range.
+        run_fields: The names of the settings in which an unfinished run must equal the script to be resumed.
+    """
 
     job: str
     timeout_s: float
@@ -53,6 +61,8 @@ class MemberOptions:
     checkpoint: Checkpoint | None = None
     launch: Launch | None = None
     may_follow: bool = True
+    resume: Default = Default.RESUME
+    run_fields: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -110,12 +120,12 @@ class TeamMember:
         self._handoff = handoff
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
+        self._choice: DirectoryChoice | None = None  # if the script has named the directory
         with session.meeting(options.launch) as announced:
             if checkpoint is not None:
                 checkpoint.serve_as(session.job.removeprefix("team "))
             progress.start_run(session.job)
-            self._training = Training(plan.launch, plan.setup, checkpoint.folder if checkpoint else None)
-            self._start = start = self._find_start()
+            self._start = start = self._find_start(options)
             rules = Rules(
                 session.job,
                 is_complete,
@@ -134,6 +144,7 @@ class TeamMember:
         self.id = driver.id
         self._donor = Donor(driver, start.position, state.read, handoff, saves_memory=stepping.saves_memory)
         self._fetcher = StateFetcher(driver)
+        self._other_leader = OtherLeader(session.who.peer)
         self._group: GroupHandle | None = None
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
@@ -155,17 +166,31 @@ class TeamMember:
             if checkpoint.error:
                 session.report_checkpoint_error(checkpoint.error)
 
-    def _find_start(self) -> Start:
-        plan, checkpoint = self._plan, self._checkpoint
-        messages = []
+    def _find_start(self, options: MemberOptions) -> Start:
+        plan, checkpoint, launch = self._plan, self._checkpoint, self._plan.launch
+        choice = None
         if checkpoint is not None and not checkpoint._is_decided:
-            messages = apply_option(plan.launch, checkpoint.folder)
+            launch = with_own_command(launch)
+            settings = {
+                name: text for name, text in plan.setup.settings.items() if name in options.run_fields
+            }
+            self._choice = choice = DirectoryChoice(checkpoint.folder, launch, options.resume, settings)
+        self._training = Training(launch, plan.setup, checkpoint.folder if checkpoint else None)
         initial = plan.initial.model_copy(update={"data": plan.data})
+        action = choice.action if choice else Action.CONTINUE
         start = find_start(
-            self._state, plan.setup, initial, checkpoint, plan.interrupted, seed=plan.launch.seed
+            self._state, plan.setup, initial, checkpoint, plan.interrupted, seed=launch.seed, action=action
         )
+        if self.under_worker:  # the launch's ID tells its own checkpoints from those of other runs
+            self._settle(start.position)
         position = self._training.begin(start.position)
-        return replace(start, position=position, messages=[*messages, *start.messages])
+        warnings = choice.warnings() if choice else []
+        return replace(start, position=position, messages=[*warnings, *start.messages])
+
+    def _settle(self, position: Position) -> None:
+        """Set aside the checkpoints of other runs, once ``position`` is known to be of the team's run."""
+        for message in self._choice.settle(position) if self._choice else ():
+            self.log(message.text)
 
     def _make_machine(
         self, options: MemberOptions, rules: Rules, me: MemberInfo, now: float
@@ -291,6 +316,7 @@ class TeamMember:
         is_paused = self.stop_request == StopRequest.PAUSE
         if not self._has_begun:
             self._has_begun = True
+            self._settle(reply.result.position if isinstance(reply, events.ReplayStep) else self.position)
             self._warn_about_changes(will_train=is_paused or not isinstance(reply, events.Finish))
         if isinstance(reply, events.Finish):
             self.finishers = reply.members
@@ -299,6 +325,8 @@ class TeamMember:
             self._training.end(self.position, leader.who.peer, is_leader=is_leader, is_paused=is_paused)
             return None
         assert isinstance(reply, events.RunStep | events.ReplayStep)
+        if isinstance(reply, events.RunStep):
+            self._other_leader.observe(reply.view.members[0])
         return reply
 
     def _warn_about_changes(self, *, will_train: bool = False) -> None:
@@ -462,6 +490,7 @@ class TeamMember:
     def _save(self, snapshot: Content) -> None:
         assert self._checkpoint is not None
         self._is_save_due = False
+        self._settle(snapshot.position)
         changes: dict[str, Any] = {"record": self._training.record_at(snapshot.position)}
         if self.bad_samples:
             changes["bad_samples"] = self.bad_samples
@@ -472,6 +501,15 @@ class TeamMember:
         snapshot = Content(snapshot.position.model_copy(update=changes), snapshot.value)
         self._saved = snapshot.position
         self._checkpoint.save_behind(snapshot)
+
+    def warn_about_unsaved_steps(self) -> None:
+        saved, step = self._saved.step, self.position.step
+        if self._checkpoint is not None and step > saved:
+            steps = f"step {step}" if step == saved + 1 else f"steps {saved + 1} to {step}"
+            self.log(
+                f"This member has left its loop early, and has not saved {steps}. To end a run and save it, "
+                "call team.stop() in place of `break`."
+            )
 
     def wait_for_checkpoint(self) -> None:
         checkpoint = self._checkpoint
@@ -495,6 +533,9 @@ class TeamMember:
 
     def close(self, clean: bool, reason: str) -> None:
         """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""
+        is_leader = bool(self.finishers or self.has_view) and self.rank_and_size()[0] == 0
+        if is_leader and self.stop_request != StopRequest.PAUSE and (text := self._other_leader.warning()):
+            self.log(text)
         with closing(self._session):  # it keeps a temporary peer running until the checkpoint is announced
             try:
                 if self.finishers:
@@ -504,6 +545,8 @@ class TeamMember:
                 self.withdraw(clean, reason)
                 self._donor.close()
             self.wait_for_checkpoint()
+        if self._checkpoint is not None and finishing.is_interactive():
+            finishing.confirm(self._checkpoint.folder)
         if self.finishers and not self._plan.launch.journal and self._training.has_trained(self.position):
             self._warn_about_changes()  # a launcher does that after the script has ended
 
@@ -511,9 +554,13 @@ class TeamMember:
         """Return whether this member ends successfully, and the reason to give for leaving."""
         checkpoint = self._checkpoint
         step = self.position.step
+        has_ended = self.stop_request != StopRequest.PAUSE
         if checkpoint is not None:
+            if has_ended and self._choice and not self._plan.launch.command:
+                is_leader = self.finishers[0].beat.id == self.id
+                finishing.end_loop(checkpoint.folder, self.position, is_leader=is_leader)
             self._save(self._donor.snapshot())
-        if self._machine.stop_request != StopRequest.PAUSE:
+        if has_ended:
             return True, "done"
         if checkpoint is None:
             reason = f"it stopped at step {step} without a checkpoint, because it has no checkpoint directory"

@@ -1,4 +1,4 @@
-"""Keeps log messages from running into a script's tqdm progress bars."""
+"""Finds a script's tqdm progress bars, and keeps log messages from running into them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,15 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
+
+
+def bar_around(iterable: object, total: int) -> Any:
+    """Return the tqdm bar that iterates over ``iterable`` from 0 to ``total``, or None."""
+    with suppress(Exception):  # tqdm is absent, or another thread is opening or closing a bar
+        for bar in sys.modules["tqdm.std"].tqdm._instances:
+            if bar.iterable is iterable and (bar.n, bar.total) == (0, total):
+                return bar
+    return None
 
 
 @contextmanager

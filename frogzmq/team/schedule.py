@@ -276,6 +276,16 @@ def advance(position: Position, view: str, assigned: Sequence[Spans], epoch_size
     return position.model_copy(update=changes)
 
 
+def add_loss(position: Position, epoch: int, loss: float, weight: float) -> Position:
+    """Add the mean loss of a step in ``epoch`` to that epoch's. A loss that is not finite does not count."""
+    earlier_epoch, total, total_weight = position.epoch_loss or (epoch, 0.0, 0.0)
+    if earlier_epoch != epoch:
+        total = total_weight = 0.0
+    if math.isfinite(total + loss * weight):
+        total, total_weight = total + loss * weight, total_weight + weight
+    return position.model_copy(update={"epoch_loss": (epoch, total, total_weight)})
+
+
 def after_evaluation(position: Position, view: str) -> Position:
     """Return the position after a shared evaluation in ``view``."""
     lineage = name_of(position.lineage, view)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, Protocol, runtime_checkable
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, proxy
 
 from torch import Tensor, nn
 
@@ -35,13 +36,16 @@ from frogzmq.team.metrics import as_weight
 from frogzmq.team.protocol.encodings import BFLOAT16_BITS
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.setup.fields import config_settings
+from frogzmq.team.state.best import BestWeights
 from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint.decision import Default
 from frogzmq.team.state.shared import SharedState
 from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.wire.team import UNBOUNDED_END, Position
 
 # The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
 _iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()
+_RESUME = {"always": Default.RESUME, "never": Default.NEW, "unfinished": Default.UNFINISHED}
 
 
 @runtime_checkable
@@ -53,9 +57,10 @@ class OuterExchange(Protocol):
     def for_team(self, model: nn.Module) -> OuterSettings: ...
 
 
-def _check_choice(name: str, value: object, first: object, second: object) -> None:
-    if value not in (first, second):
-        raise ConfigError(f"Team: {name}={value!r} is not allowed. It must be {first!r} or {second!r}.")
+def _check_choice(name: str, value: object, *choices: object) -> None:
+    if value not in choices:
+        allowed = f"{', '.join(map(repr, choices[:-1]))} or {choices[-1]!r}"
+        raise ConfigError(f"Team: {name}={value!r} is not allowed. It must be {allowed}.")
 
 
 def _check_options(alone: object, timeout: object, checkpoint: object, exchange: object) -> None:
@@ -96,8 +101,8 @@ class Team:
         model: The model, not wrapped in `DistributedDataParallel`.
         optimizer: The model's optimizer.
         *more: Other objects that have `state_dict` and `load_state_dict` and change during training, such as
-            a scheduler or a `GradScaler`. Their checkpoint keys are `part3`, `part4` and so on. They are not
-            allowed with DiLoCo.
+            a scheduler, a `GradScaler` or `BestWeights`. Their checkpoint keys are `part3`, `part4` and so
+            on. They are not allowed with DiLoCo.
         job: The name by which members find each other. Defaults to the launcher's `--job` or `--rdzv-id`, and
             otherwise to the script's file name. Under torchrun, Slurm and Ray, the default also identifies
             the launch.
@@ -105,8 +110,11 @@ class Team:
             beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, then to that of the
             other members, and otherwise to any number.
         checkpoint: A directory on this machine, or a `Checkpoint` to choose the interval. A directory is
-            written every 60 seconds, or less often if the state is large. Training resumes from it
-            automatically.
+            written every 60 seconds, or less often if the state is large.
+        resume: Which run in that directory to resume. `"unfinished"` resumes only a run that has not
+            finished, and had the same command line and initial optimizer settings. `"always"` resumes any
+            run, even a finished one, and `"never"` none. A new run sets the earlier one aside. The options
+            `--new` and `--resume` of `frogzmq run` take precedence, and a running team is always joined.
         alone: What to do after losing half of the members or more, as in a network partition. With
             `"continue"`, each side keeps training, and the side with fewer steps rolls back when they
             reconnect. With `"wait"`, such a side waits. Members that left their loop do not count as lost.
@@ -139,7 +147,7 @@ class Team:
 
     Example:
         ```python
-        team = frogzmq.Team(model, optimizer, scheduler, checkpoint="~/runs/digits")
+        team = frogzmq.Team(model, optimizer, scheduler, checkpoint="out/checkpoint", resume="unfinished")
         for x, y in team.batches(dataset, global_batch_size=256, epochs=10):
             team.backward(loss_fn(model(x), y))
             optimizer.step()
@@ -156,6 +164,7 @@ class Team:
         job: str | None = None,
         nnodes: int | str | None = None,
         checkpoint: Checkpoint | str | os.PathLike[str] | None = None,
+        resume: Literal["always", "never", "unfinished"] = "always",
         alone: Literal["continue", "wait"] = "continue",
         timeout: float = 1800.0,
         exchange: Literal["bf16"] | QuantizedState | OuterExchange | None = None,
@@ -169,6 +178,8 @@ class Team:
         # Earlier releases had no such options, so a script may use their names for objects with a state.
         if _has_state(config):
             named["config"], config = config, None
+        if _has_state(resume):
+            named["resume"], resume = resume, "always"
         if _has_state(resume_settings):
             named["resume_settings"], resume_settings = resume_settings, "checkpoint"
         if _has_state(frozen):
@@ -177,13 +188,15 @@ class Team:
             named["follow"], follow = follow, True
         if frozen is None:
             frozen = "verify" if isinstance(model, nn.Module) and is_streamable(model) else "share"
+        _check_choice("resume", resume, *_RESUME)
         _check_choice("resume_settings", resume_settings, "checkpoint", "script")
         _check_choice("frozen", frozen, "share", "verify")
         _check_choice("follow", follow, True, False)
         if isinstance(exchange, OuterExchange) and (more or named):
             raise ConfigError(
                 "Team: With DiLoCo, each member steps at its own pace, so schedulers and other state cannot "
-                "be shared. Pass only the model and the optimizer, and set the learning rate from team.step."
+                "be shared, including BestWeights. Pass only the model and the optimizer, and set the "
+                "learning rate from team.step."
             )
         self._exchange = exchange
         self.model = model
@@ -204,6 +217,8 @@ class Team:
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
             launch=Launch(name, float(timeout)),
             may_follow=follow,
+            resume=_RESUME[resume],
+            run_fields=frozenset() if resume_settings == "script" else self._state.optimizer_fields,
         )
         if self._options.checkpoint is not None:
             CheckpointFiles(self._options.checkpoint.folder).claim()
@@ -214,6 +229,10 @@ class Team:
         self._loop: TrainingLoop | None = None
         self._iterators: WeakSet[Batches] = WeakSet()
         self._skipped = (0, 0, 0)  # the arguments of ``_skip_to``
+        team = proxy(self)  # a reference cycle would keep the model in memory
+        for part in self._state.parts.values():
+            if isinstance(part, BestWeights):
+                part._attach(optimizer, lambda: team._loop.position.step if team._loop else 0)
 
     def batches(  # noqa: PLR0913  the options are independent keywords
         self,
@@ -279,7 +298,7 @@ class Team:
 
         Returns:
             An iterator over this member's batches. Its `len()` is the number of steps in the whole run.
-            Each failure can add a step.
+            Each failure can add a step. A `tqdm` bar directly around it counts only the steps that are left.
 
         Raises:
             ConfigError: If an argument is invalid or the loop has already finished. Also raised in the loop
@@ -299,7 +318,7 @@ class Team:
                 optimizer.step()
                 optimizer.zero_grad()
                 if team.is_epoch_end and team.is_leader:
-                    print(f"Finished epoch {team.epoch} with a loss of {team.loss:.4f}.")
+                    print(f"Finished epoch {team.epoch} with a loss of {team.epoch_loss:.4f}.")
             ```
         """
         has_batch_sampler = loader.get("batch_sampler") is not None
@@ -347,8 +366,8 @@ class Team:
             initial=Position(step=step, epoch=epoch, pool=pool),
             interrupted=self._loop.resumable_position() if self._loop else None,
         )
-        loop = self._loop = self._create_loop(plan)
-        iterator = Batches(loop.run(), plan.total_steps, lambda: loop.was_interrupted)
+        self._loop = self._create_loop(plan)
+        iterator = self._loop.iterator()
         self._iterators.add(iterator)
         _iterators[iterator] = owner
         return iterator
@@ -473,9 +492,9 @@ class Team:
     def stop(self) -> None:
         """End the run on all members after the current step, and write a final checkpoint.
 
-        Any member can call this. Let the loop end by itself afterward, without `break`. When the script is
-        started again, the run stays finished unless `epochs` or `steps` was raised. A call is ignored in a
-        step that this member discards because the team took it without this member.
+        Any member can call this. Let the loop end by itself afterward, without `break`. If the run is
+        resumed, it stays finished unless `epochs` or `steps` was raised. A call is ignored in a step that
+        this member discards because the team took it without this member.
 
         Raises:
             ConfigError: If the loop has not started.
@@ -591,6 +610,20 @@ class Team:
                 "loss.backward() instead of team.backward(loss)."
             )
         return loss
+
+    @property
+    def epoch_loss(self) -> float:
+        """The mean loss of the current epoch so far. Valid after `team.backward()`, and equal on all members.
+
+        It includes the steps before this member joined or resumed. It is not available with DiLoCo.
+        """
+        if isinstance(self._exchange, OuterExchange):
+            raise ConfigError("team.epoch_loss is not available with DiLoCo. Use team.loss or team.metrics.")
+        totals = self._running.position.epoch_loss
+        if totals is None:
+            return self.loss
+        _, total, weight = totals
+        return total / weight if weight else math.nan
 
     @property
     def metrics(self) -> dict[str, float]:

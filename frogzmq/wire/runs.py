@@ -33,10 +33,10 @@ class CheckpointRecord(WireModel):
     launch: Name = ""  #: The launch that has saved it. Empty without a launcher.
     number: U63 = 0  #: The number of the training run in that launch's program, from 1.
     first_step: U63 = 0  #: The step at which that launch began or resumed the run.
-    command: Name = ""  #: With ``--team``, a digest of the program, its arguments and their configuration.
+    command: Name = ""  #: A digest of the program, its arguments and their configuration, if it is known.
     recipe: Recipe = Field(default={})  #: That of the latest launch that has trained a step.
     changed: Changes = Field(default=[])  #: What was different during earlier steps.
-    is_finished: bool = False  #: With ``--team``, whether the program has ended well.
+    is_finished: bool = False  #: If the command is known, whether the program has ended well.
     seed: U63 | None = None  #: With ``--team``, the seed with which the program started.
 
     def allows_seed(self, seed: int | None) -> bool:

@@ -88,6 +88,8 @@ class Position(WireModel):
     record: CheckpointRecord | None = None  #: In a checkpoint, and in a state that was loaded from one.
     stream_digest: U63 | None = None
     """A digest of the labels and token ids that a stream has yielded before the last range of ``pool``."""
+    epoch_loss: tuple[U63, float, float] | None = None
+    """The epoch of the last step, the weighted sum of that epoch's losses so far, and their total weight."""
 
     @property
     def run_id(self) -> str:

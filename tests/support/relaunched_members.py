@@ -28,7 +28,9 @@ from frogzmq.team.launch.names import TeamName
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.resume import apply_option, find_start
+from frogzmq.team.state.checkpoint.choice import DirectoryChoice
+from frogzmq.team.state.checkpoint.decision import Action, Default
+from frogzmq.team.state.checkpoint.resume import find_start
 from frogzmq.team.state.content import Content
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.runs import RunChoice
@@ -118,9 +120,10 @@ class Member:
     def join(self, noise):
         with self._running():
             launch = training.current_launch(TeamName("train.py"))
+            choice = None
             if self._front_end is FrontEnd.TEAM:
                 self._checkpoint = Checkpoint("out/ckpt")
-                self._log += [message.text for message in apply_option(launch, self._checkpoint.folder)]
+                choice = DirectoryChoice(self._checkpoint.folder, launch, Default.RESUME, {})
             else:
                 program = (
                     ProgramRun(self._root / "out/_team") if self._front_end is FrontEnd.PROGRAM else None
@@ -131,7 +134,10 @@ class Member:
             is_new = launch.choice is RunChoice.NEW
             self.setup = make_setup({}, {}, 0, f"{noise:016x}", training_id=launch.training_id, is_new=is_new)
             self.weights = Weights(noise)
-            start = find_start(self.weights, self.setup, Position(data="rows"), self._checkpoint, None)
+            initial, action = Position(data="rows"), choice.action if choice else Action.CONTINUE
+            start = find_start(self.weights, self.setup, initial, self._checkpoint, None, action=action)
+            if choice:
+                self._log += [message.text for message in choice.warnings() + choice.settle(start.position)]
             self._training = training.Training(launch, self.setup, self._checkpoint.folder)
             self.position = self._training.begin(start.position)
 

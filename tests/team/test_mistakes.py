@@ -172,6 +172,6 @@ def test_a_step_needs_a_backward_pass_outside_no_sync() -> None:
 def test_a_trainer_that_iterates_over_the_batches_is_pointed_to_its_integration(caplog):
     from frogzmq.team.batches import Batches
 
-    batches = Batches((each for each in [1, 2]), 2, lambda: False)
+    batches = Batches((each for each in [1, 2]), 2, lambda: False, lambda: 0)
     assert eval("list(batches)", {"__name__": "transformers.trainer", "batches": batches}) == [1, 2]
     assert "prepare_trainer(trainer)" in caplog.text

@@ -5,8 +5,11 @@ from __future__ import annotations
 import io
 
 import pyte
+import pytest
+import torch
 from tqdm import tqdm
 
+import frogzmq
 from frogzmq.team.progress_bars import above_progress_bars
 
 
@@ -19,3 +22,19 @@ def test_a_message_gets_its_own_line_above_the_bar():
         pyte.Stream(screen).feed(output.getvalue())
     assert screen.display[0].rstrip() == "A member joined."
     assert "0/4" in screen.display[1]
+
+
+@pytest.mark.parametrize(("options", "shown"), [({}, "4/4"), ({"total": 99}, "4/99")])
+def test_the_bar_of_a_resumed_run_counts_the_remaining_steps(in_process, tmp_path, options, shown):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for epochs in (3, 5):
+        output = io.StringIO()
+        team = frogzmq.Team(model, optimizer, checkpoint=tmp_path)
+        batches = team.batches(torch.ones(8, 1), global_batch_size=4, epochs=epochs)
+        for x in tqdm(batches, file=output, **options):
+            team.backward(model(x).mean())
+            optimizer.step()
+            optimizer.zero_grad()
+    assert f"| {shown} [" in output.getvalue().split("\r")[-1]
+    assert len(batches) == 10

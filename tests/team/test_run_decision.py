@@ -6,8 +6,8 @@ import pytest
 
 from frogzmq.client.launches import LaunchInfo
 from frogzmq.team.protocol.setups import SetupRegistry
+from frogzmq.team.state.checkpoint.choice import DirectoryChoice
 from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
-from frogzmq.team.state.checkpoint.resume import apply_option
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.runs import CheckpointRecord, RunChoice
 from frogzmq.wire.team import Setup
@@ -127,6 +127,10 @@ def test_machines_that_are_started_by_hand_join_a_new_run():
 
 
 def test_resume_warns_if_there_is_nothing_to_resume(tmp_path):
-    [message] = apply_option(LaunchInfo(id="now", choice=RunChoice.RESUME), tmp_path / "mistyped")
+    def warnings(**options):
+        launch = LaunchInfo(id="now", **options)
+        return DirectoryChoice(tmp_path / "mistyped", launch, Default.RESUME, {}).warnings()
+
+    [message] = warnings(choice=RunChoice.RESUME)
     assert "There is no checkpoint in" in message.text
-    assert apply_option(LaunchInfo(id="now"), tmp_path / "mistyped") == []
+    assert warnings() == []

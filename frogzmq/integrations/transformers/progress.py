@@ -7,12 +7,11 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import torch
-from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
 from frogzmq.integrations.names import TIMING_SUFFIXES
 from frogzmq.integrations.transformers.modules import OtherModules
-from frogzmq.tensors.conversion import host_copy
+from frogzmq.team.state.best import WeightCopy
 
 _STATE_FIELDS = (
     "epoch",
@@ -64,7 +63,7 @@ class TrainerProgress:
         self._trainer = trainer
         self._state = trainer.state
         self.counters = Counters(evaluation_unit=trainer.args.eval_batch_size)
-        self.best_weights: dict[str, Tensor] = {}
+        self.best_weights = WeightCopy(trainer.model)
         self.modules = OtherModules(trainer)
 
     def state_dict(self) -> dict[str, Any]:
@@ -82,7 +81,7 @@ class TrainerProgress:
             "callbacks": {
                 name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()
             },
-            "best_weights": self.best_weights,
+            "best_weights": self.best_weights.tensors,
             "modules": self.modules.state_dict(),
         }
 
@@ -95,7 +94,7 @@ class TrainerProgress:
         for name, callback in self._callbacks().items():
             for attribute, value in saved["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
-        self.best_weights = dict(saved["best_weights"])
+        self.best_weights.load(saved["best_weights"])
         self.modules.load_state_dict(saved.get("modules", {}))
 
     def _callbacks(self) -> dict[str, Any]:
@@ -106,19 +105,3 @@ class TrainerProgress:
                 position = sum(type(other) is type(callback) for other in callbacks.values())
                 callbacks[f"{type(callback).__name__} {position}"] = callback
         return callbacks
-
-    def remember_best_weights(self) -> None:
-        """Copy the weights that training can change. Those that an earlier copy has are always included."""
-        model = self._trainer.model
-        names = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
-        names |= dict(model.named_buffers()).keys() | self.best_weights.keys()
-        self.best_weights = {
-            name: host_copy(tensor) for name, tensor in model.state_dict().items() if name in names
-        }
-
-    def restore_best_weights(self) -> None:
-        model = self._trainer.model
-        tensors = dict(model.named_parameters()) | dict(model.named_buffers())
-        with torch.no_grad():
-            for name, best in self.best_weights.items():
-                tensors[name].copy_(best)

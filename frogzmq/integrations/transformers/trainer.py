@@ -155,9 +155,12 @@ class TeamTrainer(Trainer):
             config["script"] = options.values["config"]
         self._team_progress = progress = TrainerProgress(self)
         values = options.values | {"checkpoint": self._team_checkpoint, "config": config}
+        optimizer = getattr(self.optimizer, "optimizer", self.optimizer)  # without Accelerate's wrapper
+        if self.args.load_best_model_at_end:
+            progress.best_weights.watch(optimizer)
         self.team = self.callback_handler.team = team = TeamOptions(CALLER, values).create_team(
             self.model,
-            getattr(self.optimizer, "optimizer", self.optimizer),  # without Accelerate's wrapper
+            optimizer,
             scheduler=self.lr_scheduler,
             scaler=self.accelerator.scaler,
             trainer=progress,
@@ -176,7 +179,7 @@ class TeamTrainer(Trainer):
         state.compute_steps(args, state.max_steps)  # members without this checkpoint use the script's too
         if args.load_best_model_at_end and state.best_model_checkpoint is not None:
             self._load_best_model()
-            self._team_progress.remember_best_weights()
+            self._team_progress.best_weights.remember()
             self._load_from_checkpoint(path)
         accumulation = args.gradient_accumulation_steps
         steps_per_epoch = math.ceil(len(loader) / accumulation) if has_length(loader) else state.max_steps
@@ -215,8 +218,8 @@ class TeamTrainer(Trainer):
         assert self._team_loop is not None
         self._team_loop.metrics.prepare_summary()
         self._team_loop = None
-        self._team_progress.restore_best_weights()
-        if self._team_progress.best_weights:  # which may be from before this member joined
+        self._team_progress.best_weights.restore()
+        if self._team_progress.best_weights.tensors:  # which may be from before this member joined
             report_best_model(self)
         pushes_checkpoints = self.args.push_to_hub and self.args.hub_strategy != "end"
         if pushes_checkpoints and self.args.save_strategy != "no" and not self._is_uploader:
@@ -240,7 +243,7 @@ class TeamTrainer(Trainer):
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         if self._team_loop is not None:
             if self.args.load_best_model_at_end and self.state.best_global_step == self.state.global_step:
-                self._team_progress.remember_best_weights()
+                self._team_progress.best_weights.remember()
                 report_best_model(self)
             if isinstance(self._team_checkpoint, TrainerCheckpoint):
                 self._team_checkpoint.is_requested = True

@@ -138,7 +138,7 @@ class GradientLoop(TrainingLoop):
         member = self.member
         member.on_publish = self._deliver_signal
         self._selector = SampleSelector(self._loader, self.feed, self.plan.batcher.allows_idle)
-        self._logger = StepLogger(member.log, self.plan.division)
+        self._logger = StepLogger(member.log, self.plan.division, self.plan.context.clock)
         hooks = self._install_hooks()
         while (step := self._next_step()) is not None:
             if isinstance(step, events.ReplayStep) and not cast(Content, step.result).value["updates"]:
@@ -454,6 +454,8 @@ class GradientLoop(TrainingLoop):
         self._timer.end_exchange()
         self.member.exchange_s = self._timer.waited_s
         result = steps.conclude(exchanged)
+        if result["loss"] is not None:
+            after = schedule.add_loss(after, position.epoch, result["loss"], exchanged.weight)
         if self.plan.division.estimates_speedup:
             work = [steps.batcher.cost(position.epoch, spans) for spans in steps.assigned]
             steps.speedup.record(work, exchanged.reports)
@@ -500,8 +502,9 @@ class GradientLoop(TrainingLoop):
         epochs = position.epoch + min(position.pool[-1][0] / length, 1.0) if length else 0.0
         fraction_done = max(epochs / plan.epochs, position.step / plan.steps if plan.steps else 0.0)
         total_steps = max(plan.total_steps, position.step) if plan.total_steps else 0  # failures add steps
+        advice = self._advice or (self._logger.tuning_options if self.member.has_view else "")
         self.member.record_step(
-            position.step, fraction_done, epoch=self.epoch, total_steps=total_steps, advice=self._advice
+            position.step, fraction_done, epoch=self.epoch, total_steps=total_steps, advice=advice
         )
         loss = result["loss"]
         self._step_metrics = metrics = dict(result["metrics"])

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from frogzmq.client import recipes
 from frogzmq.client.launches import JournalEntry, LaunchInfo, append_to_journal, read_journal
+from frogzmq.client.script import configuration_digests, digest_words
 from frogzmq.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.launch.slurm import slurm_command_id, slurm_launch_id
@@ -38,6 +39,16 @@ def current_launch(name: TeamName) -> LaunchInfo:
         part = slurm_command_id(name, launch.id) if launch.choice is RunChoice.NEW else ""
         launch_id = f"{slurm_id}+{part}" if part else slurm_id
     return launch.model_copy(update={"id": launch_id, "number": closed + 1})
+
+
+def with_own_command(launch: LaunchInfo) -> LaunchInfo:
+    """Return ``launch`` with a digest of this process's command line, unless ``--team`` has passed one."""
+    program, *arguments = sys.argv or [""]
+    has_script = hasattr(sys.modules.get("__main__"), "__file__") or program in ("-c", "-")
+    if not has_script:  # a notebook's kernel gets another connection file at each start
+        program, arguments = "", []
+    words = [*recipes.describe_command(program, arguments).values(), *configuration_digests(arguments)]
+    return launch.model_copy(update={"command": launch.command or digest_words(words)})
 
 
 class Training:

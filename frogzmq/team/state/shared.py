@@ -52,6 +52,7 @@ class SharedState:
         parts: The model and the other objects, by name.
         settings: The script's initial settings, as text by field name. Two members run the same experiment
             if the fields that both have are equal.
+        optimizer_fields: The names of the settings that describe the optimizers and their schedulers.
 
     Raises:
         ConfigError: If a part cannot be sent to another machine, or, with ``verify_frozen``, cannot load
@@ -82,7 +83,7 @@ class SharedState:
                 raise ConfigError(
                     f"Team: The argument {key} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
-                    "timeout, exchange, config, resume_settings, frozen and follow."
+                    "timeout, exchange, config, resume, resume_settings, frozen and follow."
                 )
             reject_offloaded(key, part)
             check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)
@@ -128,9 +129,13 @@ class SharedState:
             fields[f"{name}.enabled"] = str(scaler.is_enabled())
             self._overridable |= settings.scaler_fields(name, scaler.state_dict())
         fields |= settings.model_fields(self.model) | self._overridable
-        for setup in self._setups.values():
+        optimizing = {name: kind for name, kind in self._classes.items() if name in self._setups}
+        for name, setup in self._setups.items():
             fields |= setup.layout | setup.options | setup.functions
             self._overridable |= setup.options
+            optimizing |= setup.options | setup.functions
+            optimizing |= {key: self._classes[key] for key in self._schedulers_of(self.parts[name])}
+        self.optimizer_fields = frozenset(settings.summarize(optimizing))
         self.settings = settings.summarize(fields)
         self._script_fields = {name: shorten(text) for name, text in fields.items()}
         self._fields_in_effect = self._script_fields

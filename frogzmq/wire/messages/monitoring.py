@@ -64,7 +64,7 @@ class ProgressReport(RankJson):
     metrics: Annotated[list[MetricUpdate], Field(max_length=MAX_METRICS)] = Field(default=[])
     """Every metric of the run, including ``loss``."""
     checkpoint_error: Text = ""  #: Why the latest checkpoint could not be written; empty if it was.
-    advice: Text = ""  #: How long the process waits for streamed weights and how to hide that; usually empty.
+    advice: Text = ""  #: How to make the steps faster, such as by hiding waits for weights; usually empty.
 
 
 class WriteEvent(RankJson):

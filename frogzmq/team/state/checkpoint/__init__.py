@@ -21,10 +21,11 @@ from frogzmq.files import expand_path
 from frogzmq.logs import log_routine
 from frogzmq.runtime.directories import is_listening
 from frogzmq.store import checkpoint_entries
-from frogzmq.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.store.checkpoints import DISK_TIMEOUT_S, PREVIOUS_SUFFIX, CheckpointFiles
 from frogzmq.store.disk import Store
 from frogzmq.store.states import data_chunks
 from frogzmq.team.state.checkpoint.background import BackgroundWriter
+from frogzmq.team.state.checkpoint.decision import Action
 from frogzmq.team.state.checkpoint.finite import FiniteCheck
 from frogzmq.team.state.content import Assembly, Content
 from frogzmq.tensors.conversion import Bytes
@@ -44,7 +45,7 @@ MAX_INTERVAL_S = 1800.0
 REPEAT_ERROR_INTERVAL_S = 600.0  # a failure that persists is logged again this often
 
 
-def _load_newest(files: CheckpointFiles) -> Content | None:
+def _load_newest(files: CheckpointFiles, action: Action = Action.CONTINUE) -> Content | None:
     def read(manifest: StateManifest) -> Content | None:
         assembly = Assembly([manifest])
         assembly.fill(files.read_chunk)
@@ -52,7 +53,9 @@ def _load_newest(files: CheckpointFiles) -> Content | None:
             assembly.fill(files.read_renamed_chunks(assembly.missing).get)
         return None if assembly.missing else assembly.contents()[0]
 
-    return files.load(read)
+    if action is Action.BEGIN:  # a new run starts from an initial state that was written for it
+        return files.load(read, accepts=lambda manifest: not manifest.position.data)
+    return files.load(read, PREVIOUS_SUFFIX if action is Action.RESTORE else ".json")
 
 
 def _announce() -> None:
@@ -97,8 +100,8 @@ class Checkpoint:
 
     Example:
         ```python
-        checkpoint = frogzmq.Checkpoint("~/runs/digits", steps=500)
-        team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
+        checkpoint = frogzmq.Checkpoint("out/checkpoint", steps=500)
+        team = frogzmq.Team(model, optimizer, checkpoint=checkpoint, resume="unfinished")
         ```
     """
 
@@ -157,7 +160,7 @@ class Checkpoint:
             from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
             model_state, optimizer_state = get_state_dict(model, optimizer)
-            reader = frogzmq.Checkpoint("~/runs/digits").reader()
+            reader = frogzmq.Checkpoint("out/checkpoint").reader()
             dcp.load({"model": model_state, "optimizer": optimizer_state}, storage_reader=reader)
             set_state_dict(model, optimizer, model_state_dict=model_state, optim_state_dict=optimizer_state)
             ```
@@ -220,13 +223,16 @@ class Checkpoint:
             ConfigError: If the directory cannot be created or read.
             IntegrityError: If all checkpoints in the directory are damaged.
         """
+        return self._load(Action.CONTINUE)
+
+    def _load(self, action: Action) -> Content | None:
         self.wait()
         self._last_step = 0
         self._last_time = time.monotonic()
         self._logged_cause = ""
         self._default_interval_s = DEFAULT_INTERVAL_S
         self._set_error(self._files.prepare())
-        content = _load_newest(self._files)
+        content = _load_newest(self._files, action)
         if content is not None:
             self._last_step = content.position.step
         self._register()

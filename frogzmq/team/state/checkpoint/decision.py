@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum, auto
+from types import MappingProxyType
 from typing import NamedTuple
 
 from frogzmq.client.launches import LaunchInfo
 from frogzmq.wire.runs import CheckpointRecord, RunChoice
-from frogzmq.wire.team import Position
+from frogzmq.wire.team import Position, Setup
+
+NO_SETTINGS: Mapping[str, str] = MappingProxyType({})
 
 
 class Default(Enum):
     """What a front end does with the checkpoint of another launch."""
 
-    RESUME = auto()  # `checkpoint=`, or `resume_from_checkpoint`
-    NEW = auto()  # a Trainer's plain `train()`
+    RESUME = auto()  # `resume="always"`, or `resume_from_checkpoint`
+    NEW = auto()  # `resume="never"`, or a Trainer's plain `train()`
     SAME_COMMAND = auto()  # `--team` resumes an unfinished run of the same command
+    UNFINISHED = auto()  # `resume="unfinished"` also resumes a run whose command is unknown
 
 
 class Action(Enum):
@@ -30,6 +35,8 @@ class Reason(Enum):
     DEFAULT = auto()
     SAME_COMMAND = auto()
     OTHER_COMMAND = auto()
+    OTHER_SETTINGS = auto()
+    UNKNOWN_COMMAND = auto()
     FINISHED = auto()
 
 
@@ -39,16 +46,17 @@ class Decision(NamedTuple):
 
 
 class SavedRun(NamedTuple):
-    """The newest checkpoint of a directory. ``began_in`` is the ``training_id`` with which its run began."""
+    """The newest checkpoint of a directory. ``began_in`` and ``settings`` are from its run's setup."""
 
     step: int
     record: CheckpointRecord
     began_in: str = ""
+    settings: Mapping[str, str] = NO_SETTINGS
 
     @classmethod
     def at(cls, position: Position) -> SavedRun:
-        began_in = position.setup.training_id if position.setup else ""
-        return cls(position.step, position.record or CheckpointRecord(), began_in)
+        setup = position.setup or Setup()
+        return cls(position.step, position.record or CheckpointRecord(), setup.training_id, setup.settings)
 
     def is_from(self, launch: LaunchInfo) -> bool:
         """Return whether ``launch`` began or saved this same training run before it was restarted."""
@@ -59,11 +67,26 @@ class SavedRun(NamedTuple):
     def has_command_of(self, launch: LaunchInfo) -> bool:
         return self.record.command == launch.command and self.record.allows_seed(launch.seed)
 
+    def changed_settings(self, settings: Mapping[str, str]) -> list[str]:
+        """Describe those of the script's settings with which this run did not begin."""
+        return [
+            f"{name} was {self.settings[name]}, and is now {value}"
+            for name, value in settings.items()
+            if self.settings.get(name, value) != value
+        ]
+
 
 def decide(
-    launch: LaunchInfo, default: Default, current: SavedRun | None, previous: SavedRun | None = None
+    launch: LaunchInfo,
+    default: Default,
+    current: SavedRun | None,
+    previous: SavedRun | None = None,
+    settings: Mapping[str, str] = NO_SETTINGS,
 ) -> Decision:
-    """Decide what to do with the ``current`` checkpoint, and the ``previous`` one that was set aside."""
+    """Decide what to do with the ``current`` checkpoint, and the ``previous`` one that was set aside.
+
+    ``settings`` are those of the script that count as a part of its command.
+    """
     if current is not None and current.is_from(launch):
         return Decision(Action.CONTINUE, Reason.SAME_LAUNCH)
     has_used_option = current is not None and launch.includes(current.record.launch)
@@ -72,18 +95,28 @@ def decide(
     if launch.choice is RunChoice.RESUME and not has_used_option:
         action = Action.RESTORE if current is None and previous is not None else Action.CONTINUE
         return Decision(action, Reason.OPTION)
-    if default is Default.SAME_COMMAND:
-        return _decide_by_command(launch, current, previous)
+    if default is Default.UNFINISHED and current is not None and not current.record.command:
+        return Decision(Action.CONTINUE, Reason.UNKNOWN_COMMAND)
+    if default in (Default.SAME_COMMAND, Default.UNFINISHED):
+        return _decide_by_command(launch, current, previous, settings)
     return Decision(Action.CONTINUE if default is Default.RESUME else Action.BEGIN, Reason.DEFAULT)
 
 
-def _decide_by_command(launch: LaunchInfo, current: SavedRun | None, previous: SavedRun | None) -> Decision:
-    if current is not None and current.has_command_of(launch):  # it has replaced the previous run on purpose
+def _decide_by_command(
+    launch: LaunchInfo, current: SavedRun | None, previous: SavedRun | None, settings: Mapping[str, str]
+) -> Decision:
+    def matches(run: SavedRun) -> bool:
+        return run.has_command_of(launch) and not run.changed_settings(settings)
+
+    if current is not None and matches(current):  # it has replaced the previous run on purpose
         if current.record.is_finished:
             return Decision(Action.BEGIN, Reason.FINISHED)
         return Decision(Action.CONTINUE, Reason.SAME_COMMAND)
-    if previous is not None and previous.has_command_of(launch) and not previous.record.is_finished:
+    if previous is not None and matches(previous) and not previous.record.is_finished:
         return Decision(Action.RESTORE, Reason.SAME_COMMAND)
     if current is None:
         return Decision(Action.BEGIN, Reason.DEFAULT)
-    return Decision(Action.BEGIN, Reason.FINISHED if current.record.is_finished else Reason.OTHER_COMMAND)
+    if current.record.is_finished:
+        return Decision(Action.BEGIN, Reason.FINISHED)
+    is_same_command = current.has_command_of(launch)
+    return Decision(Action.BEGIN, Reason.OTHER_SETTINGS if is_same_command else Reason.OTHER_COMMAND)

@@ -6,18 +6,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from frogzmq.client.launches import LaunchInfo
 from frogzmq.config import path_for_user
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.team.protocol.events import Log
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
-from frogzmq.team.state.checkpoint.stops import forget_stops, is_stop_lifted
+from frogzmq.team.state.checkpoint.decision import Action, SavedRun
+from frogzmq.team.state.checkpoint.stops import is_stop_lifted
 from frogzmq.team.state.content import describe
-from frogzmq.wire.runs import RunChoice
-from frogzmq.wire.team import Position, Setup, StateManifest
+from frogzmq.wire.team import Position, Setup
 
 WITHOUT_CHECKPOINT = "Training begins at step 0, unless another member has a state."
 
@@ -68,7 +66,7 @@ def _check_data(position: Position, data: str, source: str) -> None:
     if position.data != data:
         raise ConfigError(
             f"Cannot resume from {source}: it was trained on {position.data}, but this run uses {data}. Use "
-            "the same data, or start a new run with a different checkpoint directory or `frogzmq run --new`."
+            'the same data, or start a new run with resume="never" or `frogzmq run --new`.'
         )
 
 
@@ -82,38 +80,13 @@ def _check_seed(position: Position, seed: int | None, source: str) -> None:
         )
 
 
-def read_saved_run(directory: Path) -> SavedRun | None:
+def read_saved_run(directory: Path, suffix: str = ".json") -> SavedRun | None:
     """Describe the newest checkpoint in a directory. One that is damaged has an empty record."""
     files = CheckpointFiles(directory)
-    if not files.has_checkpoints():
+    if not files.has_checkpoints(suffix):
         return None
-    saved = files.saved()
+    saved = files.saved(suffix)
     return SavedRun.at(saved[0].manifest.position if saved else Position())
-
-
-def apply_option(launch: LaunchInfo, directory: Path) -> list[Log]:
-    """Apply ``--new`` or ``--resume`` to a directory that the script has named, and so resumes by default."""
-    saved = None if launch.choice is RunChoice.DEFAULT else read_saved_run(directory)
-    if saved is None and launch.choice is RunChoice.RESUME:
-        return [Log(f"There is no checkpoint in {path_for_user(directory)}. {WITHOUT_CHECKPOINT}")]
-    if saved is None or decide(launch, Default.RESUME, saved).action is not Action.BEGIN:
-        return []
-
-    def is_kept(manifest: StateManifest) -> bool:
-        """Keep an initial state, and a checkpoint that another member has just saved."""
-        position = manifest.position
-        return not position.data or launch.includes(SavedRun.at(position).record.launch)
-
-    renamed = CheckpointFiles(directory).supersede_all(is_kept)
-    if not renamed:
-        return []
-    forget_stops(directory)
-    text = (
-        "Starting a new run, because of --new. The earlier checkpoint is now named "
-        f"{path_for_user(renamed[-1])}, and is deleted when the new run reaches that step. To continue that "
-        "run instead, stop this one, change that file's suffix to .json, and pass --resume in place of --new."
-    )
-    return [Log(text)]
 
 
 def find_start(
@@ -124,12 +97,13 @@ def find_start(
     interrupted: Position | None,
     *,
     seed: int | None = None,
+    action: Action = Action.CONTINUE,
 ) -> Start:
     """Load the checkpoint, if there is one.
 
     ``setup`` describes the script. ``initial`` is the position of its own state, and describes its data.
     ``interrupted`` is the position of an earlier loop of the same ``Team``, whose state is still in memory.
-    ``seed`` is that of ``--team``.
+    ``seed`` is that of ``--team``. ``action`` selects the checkpoint.
     """
     data = initial.data
     if interrupted is not None and interrupted.step:
@@ -141,7 +115,7 @@ def find_start(
         return Start(_initial_position(state, setup, initial))
     checkpoint.allow_infinities(state.read())
     try:
-        content = checkpoint.load()
+        content = checkpoint._load(action)
     except IntegrityError as error:
         return Start(_initial_position(state, setup, initial), damage=error)
     if content is None:
@@ -157,7 +131,7 @@ def find_start(
     warnings = state.resume(content.value, source)
     position = content.position.model_copy(update={"resumed": True, "members": 0})
     messages = [Log(f"Loaded the checkpoint for step {position.step}.", routine=True), *map(Log, warnings)]
-    if is_stop_lifted(checkpoint.folder, position.step):
+    if action is Action.CONTINUE and is_stop_lifted(checkpoint.folder, position.step):
         position = position.model_copy(update={"stopped_with": None})
         messages.append(Log("This run was stopped early at that step, and now continues.", routine=True))
     return Start(position, messages=messages)
