@@ -1,4 +1,4 @@
-"""Monitors a job on four emulated machines from terminals, Prometheus and a browser.
+"""Monitors a team and a DDP job on four emulated machines from terminals, Prometheus and a browser.
 
 With ``--rewrite``, the tests also retake the screenshots in docs/pictures/.
 """
@@ -57,17 +57,18 @@ class Job(NamedTuple):
             self.ranks[rank].send_signal(signal.SIGCONT)
 
 
-@pytest.fixture(scope="module")
-def job() -> Iterator[Job]:
+@contextmanager
+def running_job(layout: str, example: str, arguments: list[list[str]]) -> Iterator[Job]:
+    """Run an example on each machine of a layout, with that machine's arguments."""
     if unavailable_reason():
         pytest.skip(unavailable_reason())
     with ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        job = Job(stack.enter_context(Lab(load_layout("homes"), lab_name())), [], [])
+        job = Job(stack.enter_context(Lab(load_layout(layout), lab_name())), [], [])
 
         def start(host: int, *arguments: Any) -> subprocess.Popen[bytes]:
-            env = common_environment(job.lab) | {"RANK": str(host), "WORLD_SIZE": "4"}
-            env |= {"FROGZMQ_RUNTIME_DIR": str(job.runtime_dirs[host]), "TORCHELASTIC_RUN_ID": "stats.py"}
+            env = common_environment(job.lab) | {"FROGZMQ_RUNTIME_DIR": str(job.runtime_dirs[host])}
+            env |= {"RANK": str(host), "WORLD_SIZE": "4", "TORCHELASTIC_RUN_ID": example}
             process = stack.enter_context(
                 subprocess.Popen(job.lab.command(host, [sys.executable, *arguments]), env=env)
             )
@@ -78,10 +79,16 @@ def job() -> Iterator[Job]:
             job.runtime_dirs.append(base / str(host))
             stack.callback(remove_stale_arena, arena_directories(job.runtime_dirs[host])[0], 1.0)
             start(host, "-m", "frogzmq", "peer")
-            job.ranks.append(start(host, ROOT / "examples" / "stats.py", "--steps", "100000"))
+            job.ranks.append(start(host, ROOT / "examples" / example, *arguments[host]))
         wait_until((job.runtime_dirs[0] / "pub.sock").exists)
         with closing(Terminal(job.runtime_dirs[0])) as terminal:
             terminal.wait_for(r"step \d\d", 150)
+        yield job
+
+
+@pytest.fixture(scope="module")
+def job() -> Iterator[Job]:
+    with running_job("homes", "stats.py", [["--steps", "100000"]] * 4) as job:
         yield job
 
 
@@ -115,9 +122,28 @@ def max_rate_error(job: Job, terminal: Terminal) -> float:
     )
 
 
+def test_both_monitors_show_a_teams_progress_and_metrics(rewrite: bool) -> None:
+    """This test is the first in the file, so that the other job does not compete for the cores yet."""
+    arguments = [["--epochs", "100", "--slow", slowdown] for slowdown in ("20", "20", "30", "60")]
+    with running_job("gigabit", "team.py", arguments) as team:
+        with closing(Terminal(team.runtime_dirs[0])) as terminal:
+            terminal.wait_for(r"step \d+/\d+ .* 4 members.* left.*loss .*held_out_accuracy", 150)
+            if rewrite:
+                terminal.wait_for(r"step [3-9]\d\d/", 150)  # By then, the curves have their shape.
+                screenshot_terminal(terminal)
+        with web_dashboard(team.runtime_dirs[0]) as address, browser_page() as page:
+            page.goto(address)
+            expect(page.locator("#jobs")).to_contain_text("held_out_accuracy")
+            expect(page.locator("#jobs svg")).to_have_count(2)
+            expect(page.locator("#machines td:first-child")).to_have_count(4)
+            if rewrite:
+                page.wait_for_timeout(6000)  # The transfer rates need several reports.
+                page.screenshot(path=PICTURES / "page.png", full_page=True)
+
+
 @pytest.mark.parametrize(("host", "size"), [(0, (80, 24)), (1, (160, 60)), (2, (80, 24)), (3, (110, 35))])
 def test_every_machine_shows_the_whole_job_and_names_a_stopped_rank(
-    job: Job, host: int, size: tuple[int, int], rewrite: bool
+    job: Job, host: int, size: tuple[int, int]
 ) -> None:
     with closing(Terminal(job.runtime_dirs[host], *size)) as terminal:
         terminal.wait_for(rf"^job stats.py: step \d+ · [\d.]+ steps/s · 4 machines.*^home-{host + 1}\*")
@@ -136,8 +162,6 @@ def test_every_machine_shows_the_whole_job_and_names_a_stopped_rank(
                 "waiting"
             ]
             assert (row["rank"], row["op"], row["for_s"] > 1) == (2, int(match[1]), True)
-    if rewrite and host == 0:
-        screenshot_terminal(terminal)
 
 
 def test_plan_uses_the_measured_bandwidth(job: Job) -> None:
@@ -200,7 +224,6 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
         expect(names).to_have_text(["home-1", "home-2", "home-3", "home-4"])
         page.locator("summary").click()
         page.get_by_label("Arrival time of each rank's contribution at").select_option(label="home-4")
-        page.wait_for_timeout(20_000 * rewrite)
         with job.stopped(1):
             expect(page.locator("#jobs")).to_contain_text("for rank 1 on home-2")
             page.wait_for_timeout(2000)
@@ -211,9 +234,6 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
             page.locator(".op").filter(has_text=blocked_op.split("all_reduce")[0]).locator(".bar")
         ).to_have_count(4)
         job.ranks[0].send_signal(signal.SIGCONT)
-        if rewrite:
-            page.wait_for_timeout(12_000)
-            page.screenshot(path=PICTURES / "page.png", full_page=True)
 
         page.get_by_role("button", name="Toggle theme").focus()
         for key in ("Enter", "Tab", "Tab", "Enter"):
