@@ -121,7 +121,7 @@ def test_the_readme_shows_what_watching_contributions_prints(tmp_path: Path) -> 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("step", "processes"), [(1, 1), (2, 2), (4, 2)])
 def test_the_tutorial_runs_in_an_empty_directory(tmp_path: Path, step: int, processes: int) -> None:
-    """The next test covers step 3. Step 5 needs a second machine, so the ``netns`` tests cover it."""
+    """The next test covers step 3. Step 5 needs a second machine, so it is in ``cli/fleet/``."""
     section = save_tutorial_scripts(tmp_path, step)
     output = run_shell("".join(code_blocks(section, "bash")), tmp_path)
     assert_same_trained_model(output, processes)
