@@ -29,6 +29,7 @@ SOURCES = sorted((ROOT / "frogzmq").rglob("*.py"))
 # ------------------------------------------------------------------ packaging
 def test_public_names_are_pinned() -> None:
     assert sorted(frogzmq.__all__) == [
+        "BestWeights",
         "Checkpoint",
         "Client",
         "ConfigError",

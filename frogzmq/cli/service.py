@@ -162,9 +162,8 @@ def _uninstall_units(units: list[str], *, force: bool) -> None:
 
 def _print_remaining_files(state: Path) -> None:
     store = state / "store"
-    with suppress(
-        ConfigError, KeyError, TypeError
-    ):  # there is a record only if the settings change the store
+    # There is a record only if the settings change the store.
+    with suppress(ConfigError, KeyError, TypeError):
         store = Path(read_json(state / RECORD_NAME, "record of the store's settings")["directory"])
     data, link = xdg_dir("XDG_DATA_HOME", ".local/share"), Path.home() / ".local" / "bin" / "frogzmq"
     paths = {

@@ -17,6 +17,7 @@ from frogzmq.wire.reports import printable
 
 HASHED_BYTES = 64 << 20  # of a larger file, the rest counts only by its size
 NAME_CHARS = 64
+PASS_NEW = "pass --new to `frogzmq run`"
 _LISTED_ENTRIES = limits.RECIPE_ENTRIES - 3  # leaves room for the other files, the program and its arguments
 _NOTES = (".md", ".rst", ".log", ".out", ".ipynb")
 # A file of another kind that an argument names, such as `model.pt`, may be a result of the program.
@@ -67,7 +68,7 @@ def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
     return [name for name, digest in new.items() if old.get(name, digest) != digest]
 
 
-def describe_changes(changed: Sequence[str], *, has_trained: bool, has_launcher: bool = True) -> str:
+def describe_changes(changed: Sequence[str], *, has_trained: bool, remedy: str = PASS_NEW) -> str:
     """Return the warning about a run that continues with a ``changed`` recipe, or trains no step, if any.
 
     The latter needs one even without a change, because a recipe cannot cover everything.
@@ -80,15 +81,11 @@ def describe_changes(changed: Sequence[str], *, has_trained: bool, has_launcher:
             f"This launch continues an earlier run{although}. Its earlier steps were trained without that "
             "change."
         )
-        remedy = 'pass resume="never"'
     else:
         text = (
             "No step was trained, because the checkpoint's run was already complete. The model is that of "
             f"the earlier run{although}."
         )
-        remedy = 'pass resume="unfinished"'
-    if has_launcher:
-        remedy = "pass --new to `frogzmq run`"
     return f"{text} To train from the start, {remedy}."
 
 

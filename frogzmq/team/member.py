@@ -175,7 +175,9 @@ class TeamMember:
                 name: text for name, text in plan.setup.settings.items() if name in options.run_fields
             }
             self._choice = choice = DirectoryChoice(checkpoint.folder, launch, options.resume, settings)
-        self._training = Training(launch, plan.setup, checkpoint.folder if checkpoint else None)
+            self._training = Training(launch, plan.setup, checkpoint.folder, choice.remedy)
+        else:
+            self._training = Training(launch, plan.setup, checkpoint.folder if checkpoint else None)
         initial = plan.initial.model_copy(update={"data": plan.data})
         action = choice.action if choice else Action.CONTINUE
         start = find_start(

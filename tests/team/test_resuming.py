@@ -108,7 +108,7 @@ def test_a_changed_config_is_named_first_and_last_and_keeps_the_identity(
     assert run(4, config) == []
     warning, last_line = run(6, config | {"dropout": 0.2, "data": {"path": Path("b"), "crop": 8}})
     assert warning == last_line == caplog.messages[-1]
-    assert 'pass resume="never"' in warning
+    assert 'pass resume="unfinished" or "never"' in warning
     assert "config.dropout is 0.2 in the script, but was 0.1" in warning
     assert "config.data.path is 'b' in the script, but was 'a'" in warning
     assert "config.data.crop is 8 in the script, but was not set" in warning

@@ -196,7 +196,7 @@ class FitLoop:
         elif not self.team.is_paused:
             logger.warning(
                 "TeamStrategy: The run has already ended at step %d, so fit() does not train. To continue, "
-                'raise max_epochs, max_steps or max_time. To start again, pass resume="unfinished" to it, or '
+                'raise max_epochs, max_steps or max_time. To start again, pass resume="never" to it, or '
                 "--new to `frogzmq run`.",
                 self._step,
             )

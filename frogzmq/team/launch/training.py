@@ -57,10 +57,18 @@ class Training:
     Args:
         setup: Describes the script.
         checkpoint: The checkpoint's directory, if there is one.
+        remedy: How the script can begin a new run without a launcher.
     """
 
-    def __init__(self, launch: LaunchInfo, setup: Setup, checkpoint: Path | None) -> None:
+    def __init__(
+        self,
+        launch: LaunchInfo,
+        setup: Setup,
+        checkpoint: Path | None,
+        remedy: str = "use another checkpoint directory",
+    ) -> None:
         self.launch = launch
+        self._remedy = recipes.PASS_NEW if launch.journal else remedy
         self.has_other_stream = False  # than the run's earlier steps, which shows only when it is read
         self._setup = setup
         self._checkpoint = checkpoint
@@ -122,7 +130,7 @@ class Training:
         changed, has_launcher = self.changes(position), bool(self.launch.journal)
         if not changed and (has_launcher or not position.step):  # a launcher has the last line
             return ""
-        text = recipes.describe_changes(changed, has_trained=has_trained, has_launcher=has_launcher)
+        text = recipes.describe_changes(changed, has_trained=has_trained, remedy=self._remedy)
         fields = config_changes(self._setup.settings, position.setup.settings) if position.setup else {}
         listed = "; ".join(
             f"{name} is {new} in the script, but was {old}" for name, (new, old) in fields.items()

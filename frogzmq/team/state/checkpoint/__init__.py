@@ -192,7 +192,7 @@ class Checkpoint:
             import torch.distributed.checkpoint as dcp
 
             state = {"model": model, "optimizer": optimizer}
-            dcp.save(state, storage_writer=frogzmq.Checkpoint("~/runs/next").writer())
+            dcp.save(state, storage_writer=frogzmq.Checkpoint("out/next").writer())
             ```
         """
         from frogzmq.team.state.checkpoint.dcp import CheckpointWriter

@@ -27,6 +27,10 @@ class DirectoryChoice:
 
     Args:
         settings: The script's optimizer settings. A run that began with others is another run.
+
+    Attributes:
+        action: Which checkpoint to load.
+        remedy: How the script can begin a new run instead.
     """
 
     def __init__(
@@ -41,6 +45,9 @@ class DirectoryChoice:
         previous = read_saved_run(directory, PREVIOUS_SUFFIX)
         self.action, self._reason = decide(launch, default, self._current, previous, settings)
         self._is_settled = self.action is Action.CONTINUE
+        self.remedy = 'pass resume="never" once'
+        if default is Default.RESUME:
+            self.remedy = 'pass resume="unfinished" or "never"'
 
     def warnings(self) -> list[Log]:
         is_missing = self._current is None and self.action is Action.CONTINUE
@@ -49,7 +56,7 @@ class DirectoryChoice:
         if self._reason is Reason.UNKNOWN_COMMAND and self._current is not None and self._current.step:
             text = (
                 f"Warning: The checkpoint in {self._shown} does not record its command, so it is resumed, "
-                'although it may be from another experiment. For a new run, pass resume="never" once.'
+                f"although it may be from another experiment. For a new run, {self.remedy}."
             )
             return [Log(text)]
         return []
@@ -91,11 +98,11 @@ class DirectoryChoice:
             Reason.OTHER_COMMAND: "the unfinished one had other arguments or configuration files",
             Reason.OTHER_SETTINGS: f"the unfinished one had other settings ({changed})",
         }[self._reason]
+        text = f"Starting a new run, because {why}. The earlier checkpoint is now {path_for_user(renamed)}."
         if self._reason in (Reason.OTHER_COMMAND, Reason.OTHER_SETTINGS):
-            remedy = "Its own command and settings continue it."
-        else:
-            remedy = "To get it back, delete the step-N.json files there, and change that suffix to .json."
+            return f"{text} Its own command continues it, until another run is set aside."
+        if earlier.record.is_finished:
+            return text
         return (
-            f"Starting a new run, because {why}. The earlier checkpoint is now named "
-            f"{path_for_user(renamed)}, and stays until another run is set aside. {remedy}"
+            f"{text} To continue it instead, delete the step-N.json files, and change that suffix to .json."
         )
