@@ -30,7 +30,7 @@ from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
 from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
-from frogzmq.team.launch.training import current_launch
+from frogzmq.team.launch.training import current_launch, own_command
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.metrics import MetricLog, heartbeat_means, monitor
 from frogzmq.team.protocol import events
@@ -205,6 +205,7 @@ class TrainingLoop(ABC):
             augmented=probe.augmented,
             training_id=launch.training_id,
             is_new=launch.choice is RunChoice.NEW,
+            command=own_command(),
         )
         limits = plan.epochs, plan.steps or UNBOUNDED_END
         return RunPlan(

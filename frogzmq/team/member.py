@@ -19,7 +19,7 @@ from frogzmq.team import schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.launch.machines import Launch
-from frogzmq.team.launch.training import Training, with_own_command
+from frogzmq.team.launch.training import Training
 from frogzmq.team.leaders import OtherLeader
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request, View
@@ -170,12 +170,11 @@ class TeamMember:
         plan, checkpoint, launch = self._plan, self._checkpoint, self._plan.launch
         choice = None
         if checkpoint is not None and not checkpoint._is_decided:
-            launch = with_own_command(launch)
-            settings = {
-                name: text for name, text in plan.setup.settings.items() if name in options.run_fields
-            }
-            self._choice = choice = DirectoryChoice(checkpoint.folder, launch, options.resume, settings)
-            self._training = Training(launch, plan.setup, checkpoint.folder, choice.remedy)
+            choice = DirectoryChoice(
+                checkpoint.folder, launch, options.resume, plan.setup, options.run_fields
+            )
+            self._choice = choice
+            self._training = Training(choice.launch, plan.setup, checkpoint.folder, choice.remedy)
         else:
             self._training = Training(launch, plan.setup, checkpoint.folder if checkpoint else None)
         initial = plan.initial.model_copy(update={"data": plan.data})
@@ -509,8 +508,8 @@ class TeamMember:
         if self._checkpoint is not None and step > saved:
             steps = f"step {step}" if step == saved + 1 else f"steps {saved + 1} to {step}"
             self.log(
-                f"This member has left its loop early, and has not saved {steps}. To end a run and save it, "
-                "call team.stop() in place of `break`."
+                f"This member has left its loop early, as with `break` or an exception, and has not saved "
+                f"{steps}. To end a run and save it, call team.stop()."
             )
 
     def wait_for_checkpoint(self) -> None:

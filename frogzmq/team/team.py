@@ -112,7 +112,7 @@ class Team:
         checkpoint: A directory on this machine, or a `Checkpoint` to choose the interval. A directory is
             written every 60 seconds, or less often if the state is large.
         resume: Which run in that directory to resume. `"unfinished"` resumes only a run that has not
-            finished, and had the same command line and initial optimizer settings. `"always"` resumes any
+            finished, and had the same command, model and initial optimizer settings. `"always"` resumes any
             run, even a finished one, and `"never"` none. A new run sets the earlier one aside. The options
             `--new` and `--resume` of `frogzmq run` take precedence, and a running team is always joined.
         alone: What to do after losing half of the members or more, as in a network partition. With
@@ -209,6 +209,9 @@ class Team:
             machine_range = as_range(machines, "FROGZMQ_NNODES")
         name = team_name(job)
         lone_ranks.on_team_created()
+        run_fields = self._state.model_fields
+        if resume_settings == "checkpoint":
+            run_fields |= self._state.optimizer_fields
         self._options = MemberOptions(
             job=derive_job_name("team", qualify_job_name(name.text)),
             timeout_s=float(timeout),
@@ -218,7 +221,7 @@ class Team:
             launch=Launch(name, float(timeout)),
             may_follow=follow,
             resume=_RESUME[resume],
-            run_fields=frozenset() if resume_settings == "script" else self._state.optimizer_fields,
+            run_fields=run_fields,
         )
         if self._options.checkpoint is not None:
             CheckpointFiles(self._options.checkpoint.folder).claim()
@@ -229,10 +232,13 @@ class Team:
         self._loop: TrainingLoop | None = None
         self._iterators: WeakSet[Batches] = WeakSet()
         self._skipped = (0, 0, 0)  # the arguments of ``_skip_to``
+        self._attach_best_weights()
+
+    def _attach_best_weights(self) -> None:
         team = proxy(self)  # a reference cycle would keep the model in memory
         for part in self._state.parts.values():
             if isinstance(part, BestWeights):
-                part._attach(optimizer, lambda: team._loop.position.step if team._loop else 0)
+                part._attach(self._state.parts, lambda: team._loop.position.step if team._loop else 0)
 
     def batches(  # noqa: PLR0913  the options are independent keywords
         self,

@@ -60,6 +60,7 @@ class Setup(WireModel):
     run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
     training_id: Name = ""  #: The launch's ID and this training run's number. Empty if unknown.
     is_new: bool = False  #: Whether that launch has ``--new``.
+    command: Name = ""  #: A digest of the script's command line. A difference gives at most a warning.
 
 
 class Position(WireModel):

@@ -34,7 +34,7 @@ from frogzmq.team.state.checkpoint.resume import find_start
 from frogzmq.team.state.content import Content
 from frogzmq.wire.messages.heartbeats import Experiment
 from frogzmq.wire.runs import RunChoice
-from frogzmq.wire.team import Position
+from frogzmq.wire.team import Position, Setup
 
 STEPS = 8
 SAVE_INTERVAL = 3
@@ -123,7 +123,7 @@ class Member:
             choice = None
             if self._front_end is FrontEnd.TEAM:
                 self._checkpoint = Checkpoint("out/ckpt")
-                choice = DirectoryChoice(self._checkpoint.folder, launch, Default.RESUME, {})
+                choice = DirectoryChoice(self._checkpoint.folder, launch, Default.RESUME, Setup(), set())
             else:
                 program = (
                     ProgramRun(self._root / "out/_team") if self._front_end is FrontEnd.PROGRAM else None

@@ -58,6 +58,7 @@ from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.loop import TrainingLoop
 from frogzmq.team.member import TeamMember
 from frogzmq.team.protocol.roster import ACTIVE_PHASES
+from frogzmq.team.state.checkpoint import finishing
 
 DEFAULT_SPEED = 20.0  # samples per second, or inner steps per second with DiLoCo
 CLOCK_STEP_S = 1.0  # a member would take a larger jump of the clock for its own suspension
@@ -167,6 +168,9 @@ class ScriptedMember:
         try:
             for team in self.teams:  # as the exit of its process would
                 team.leave()
+                if (checkpoint := team._options.checkpoint) is not None and self._error is None:
+                    finishing.confirm(checkpoint.folder)
+                    finishing._ended_counts.pop(checkpoint.folder, None)
         finally:
             self.has_exited = True
             turns.end()

@@ -90,17 +90,28 @@ def test_a_frozen_layer_is_omitted_until_it_is_about_to_change():
     torch.testing.assert_close(dict(model.state_dict()), expected)
 
 
+def test_a_moving_average_is_copied_although_it_needs_no_gradients():
+    model, average = nn.Linear(1, 1), nn.Linear(1, 1).requires_grad_(False)
+    best = frogzmq.BestWeights(average)
+    _team = frogzmq.Team(model, torch.optim.SGD(model.parameters()), average, best)
+    average.weight.fill_(3)
+    best.update(1.0)
+    average.weight.fill_(4)
+    best.restore()
+    assert average.weight.item() == 3
+
+
 @pytest.mark.parametrize(
     ("options", "improved"),
     [
-        ({}, [False, True, False, False, True, False]),
+        ({"mode": "min"}, [False, True, False, False, True, False]),
         ({"mode": "max"}, [False, True, False, True, False, False]),
-        ({"min_delta": 0.5}, [False, True, False, False, False, False]),
+        ({"mode": "min", "min_delta": 0.5}, [False, True, False, False, False, False]),
     ],
 )
 def test_which_scores_count_as_better(options, improved):
     best, _, _team = attached(nn.Linear(1, 1), metric="score", **options)
-    scores = [math.nan, 2, 2, 3, 1.6, math.inf]
+    scores = [math.nan, 2, 2 - 1e-7, 3, 1.6, math.inf]
     assert [best.update({"score": score, "other": 0}) for score in scores] == improved
     assert best.evaluations_since == improved[::-1].index(True)
 
@@ -110,6 +121,10 @@ def test_mistakes_are_refused():
     with pytest.raises(frogzmq.ConfigError, match="Pass this object to the team"):
         frogzmq.BestWeights(model).update(1.0)
     best, optimizer, _team = attached(model)
+    with pytest.raises(frogzmq.ConfigError, match='Pass mode="max" if a higher accuracy is better'):
+        frogzmq.BestWeights(model, metric="accuracy")
+    with pytest.raises(frogzmq.ConfigError, match="created for another model"):
+        frogzmq.Team(model, optimizer, frogzmq.BestWeights(nn.Linear(1, 1)))
     with pytest.raises(frogzmq.ConfigError, match="has no 'val_loss', only accuracy"):
         best.update({"accuracy": 1.0})
     with pytest.raises(frogzmq.ConfigError, match="There are no best weights"):

@@ -142,7 +142,7 @@ def test_the_cell_continues_exactly(notebook, tmp_path, wrapper, point, has_chec
     assert notebook.loop(wrapper) is None
     assert notebook.value("steps") == list(range(3 + (point == "after"), 8))
     assert notebook.value("trainer.state()") == pytest.approx(single_process_state(IN_ORDER), abs=1e-12)
-    assert not wrapper or notebook.value("bar.total") == 8
+    assert not wrapper or notebook.value("[bar.n, bar.total]") == [len(notebook.value("steps"))] * 2
 
 
 def test_a_new_team_without_a_checkpoint_starts_a_new_run_from_the_current_weights(notebook):

@@ -6,6 +6,7 @@ import builtins
 import shutil
 import sys
 import types
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -23,12 +24,12 @@ from frogzmq.team.state.checkpoint.resume import read_saved_run
 STEPS = 10
 
 
-def train(directory, lr=1.0, *, resume="unfinished", ends=None, **options):
+def train(directory, lr=1.0, *, resume="unfinished", ends=None, bias=False, **options):
     """Add ``lr`` to a weight in each step. Return it, and the number of iterations.
 
     ``ends`` is how the loop ends in the fifth step.
     """
-    model = torch.nn.Linear(1, 1, bias=False)
+    model = torch.nn.Linear(1, 1, bias=bias)
     torch.nn.init.zeros_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     checkpoint = frogzmq.Checkpoint(directory, steps=2)
@@ -49,7 +50,7 @@ def train(directory, lr=1.0, *, resume="unfinished", ends=None, **options):
 
 @pytest.fixture(autouse=True)
 def command(monkeypatch):
-    """Return a function that sets the command line of the following runs."""
+    """Return a function that lets the following runs be those of another process, with this command."""
 
     def set_command(*words, has_script=True):
         main = types.ModuleType("__main__")
@@ -57,6 +58,7 @@ def command(monkeypatch):
             main.__file__ = words[0]
         monkeypatch.setitem(sys.modules, "__main__", main)
         monkeypatch.setattr(sys, "argv", list(words))
+        monkeypatch.setattr(finishing, "_ended_counts", Counter())
 
     monkeypatch.setattr(finishing, "_ended", [])
     set_command("train.py")
@@ -102,7 +104,7 @@ def test_another_experiment_sets_a_run_aside_until_its_command_restores_it(
 
     run(1, ends="break")
     assert run(2, ends="break")[1] == 5
-    assert "Starting a new run, because the unfinished one had other" in caplog.text
+    assert "Starting a new run, because the unfinished one" in caplog.text
     assert ("lr was 1, and is now 2" in caplog.text) == (change == "learning rate")
     assert run(1) == (10, 6)
     assert run(2) == (20 if change == "learning rate" else 10, 6)
@@ -115,6 +117,18 @@ def test_a_run_that_was_set_aside_outlasts_a_longer_one_but_not_a_third(in_proce
     assert read_saved_run(tmp_path, PREVIOUS_SUFFIX).step == 4
     train(tmp_path, 3, ends="break")
     assert train(tmp_path, 1) == (10, 10)
+
+
+def test_the_first_fold_does_not_resume_a_later_one(in_process, tmp_path, command):
+    train(tmp_path)
+    train(tmp_path, ends="break")
+    command("train.py")
+    assert [train(tmp_path), train(tmp_path)] == [(10, 10), (10, 6)]
+
+
+def test_another_model_begins_a_new_run(in_process, tmp_path):
+    train(tmp_path, ends="break")
+    assert train(tmp_path, bias=True, resume_settings="script") == (10, 10)
 
 
 def test_the_scripts_settings_continue_the_run(in_process, tmp_path):
@@ -167,7 +181,6 @@ def test_a_new_run_starts_from_an_initial_state_that_was_written_for_it(in_proce
 def test_a_joining_member_leaves_the_teams_checkpoints_alone(scripted, tmp_path, command, resume, directory):
     shared = tmp_path / "shared"
     scripted.run(partial(train, shared, 7.0))
-    finishing.confirm(shared)
     shutil.copytree(shared, tmp_path / "own")
     [first] = scripted.start(partial(train, shared, resume=resume))
     scripted.run_to(5)
@@ -176,6 +189,8 @@ def test_a_joining_member_leaves_the_teams_checkpoints_alone(scripted, tmp_path,
     scripted.finish()
     assert first.value == (10, 10)
     assert second.value[0] == 10
+    assert ("joined a team that began with other arguments" in second.log) == (resume == "unfinished")
+    assert "other arguments" not in first.log
     assert ("Starting a new run" in second.log) == (directory == "own")
     for path in (shared, tmp_path / directory):
         [earlier, current] = (read_saved_run(path, suffix) for suffix in (PREVIOUS_SUFFIX, ".json"))

@@ -129,7 +129,7 @@ def test_machines_that_are_started_by_hand_join_a_new_run():
 def test_resume_warns_if_there_is_nothing_to_resume(tmp_path):
     def warnings(**options):
         launch = LaunchInfo(id="now", **options)
-        return DirectoryChoice(tmp_path / "mistyped", launch, Default.RESUME, {}).warnings()
+        return DirectoryChoice(tmp_path / "mistyped", launch, Default.RESUME, Setup(), set()).warnings()
 
     [message] = warnings(choice=RunChoice.RESUME)
     assert "There is no checkpoint in" in message.text

@@ -41,14 +41,14 @@ def current_launch(name: TeamName) -> LaunchInfo:
     return launch.model_copy(update={"id": launch_id, "number": closed + 1})
 
 
-def with_own_command(launch: LaunchInfo) -> LaunchInfo:
-    """Return ``launch`` with a digest of this process's command line, unless ``--team`` has passed one."""
+def own_command() -> str:
+    """Return a digest of this process's command line, and of the configuration files that it names."""
     program, *arguments = sys.argv or [""]
     has_script = hasattr(sys.modules.get("__main__"), "__file__") or program in ("-c", "-")
     if not has_script:  # a notebook's kernel gets another connection file at each start
         program, arguments = "", []
-    words = [*recipes.describe_command(program, arguments).values(), *configuration_digests(arguments)]
-    return launch.model_copy(update={"command": launch.command or digest_words(words)})
+    words = recipes.describe_command(program, arguments).values()
+    return digest_words([*words, *configuration_digests(arguments)])
 
 
 class Training:

@@ -69,7 +69,7 @@ def _mismatch(member: MemberInfo, conflict: Conflict, resumed: bool) -> Mismatch
         return Mismatch(
             f"This process does not match the team of {member}: {conflict}.{causes} Start all members with "
             "the same script, data and arguments. If this is another experiment, name it with "
-            "`frogzmq run --job NAME` or the option job=NAME."
+            "`frogzmq run --job NAME` or the option job=NAME. It also needs its own checkpoint directory."
         )
     state = "This machine's checkpoint" if resumed else "This process's training state"
     return Mismatch(

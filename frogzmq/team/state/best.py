@@ -15,6 +15,9 @@ from frogzmq.team.metrics import as_number
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.tensors.conversion import host_copy
 
+# Members share an evaluation in varying ways, so equal accuracies can differ by this fraction.
+ROUNDING = 1e-6
+
 
 class WeightCopy:
     """A copy in host memory of the parameters and buffers that training changes.
@@ -37,10 +40,11 @@ class WeightCopy:
 
     def remember(self) -> None:
         """Copy the current values. A parameter that an earlier copy has is included even if it is frozen."""
-        parameters = self._parameters().items()
-        trained = {
-            name: weight for name, weight in parameters if weight.requires_grad or name in self.tensors
-        }
+        parameters = self._parameters()
+        trainable = {name for name, weight in parameters.items() if weight.requires_grad}
+        # A model without any, such as a moving average, changes in another way.
+        names = (trainable or parameters.keys()) | self.tensors.keys()
+        trained = {name: weight for name, weight in parameters.items() if name in names}
         self.load({name: host_copy(tensor) for name, tensor in (trained | self._buffers()).items()})
 
     def load(self, tensors: Mapping[str, Tensor]) -> None:
@@ -74,9 +78,10 @@ class BestWeights:
     parameters. `frogzmq jobs` ranks the lines of a sweep by the score. A team with DiLoCo refuses the object.
 
     Args:
-        model: The team's model.
+        model: The team's model, or a part of it, or another module that is passed to the team.
         metric: The name of the score, which `frogzmq jobs` shows.
-        mode: Whether a lower (`"min"`) or a higher (`"max"`) score is better.
+        mode: Whether a lower (`"min"`) or a higher (`"max"`) score is better. The default is `"min"` for a
+            `metric` whose name contains "loss". Any other needs a `mode`.
         min_delta: The amount by which a score must improve to count.
 
     Attributes:
@@ -106,13 +111,16 @@ class BestWeights:
         model: nn.Module,
         *,
         metric: str = "val_loss",
-        mode: Literal["min", "max"] = "min",
+        mode: Literal["min", "max"] | None = None,
         min_delta: float = 0.0,
     ) -> None:
         if not isinstance(model, nn.Module):
             raise ConfigError(f"BestWeights: Pass the model, and not a {type(model).__name__}.")
-        if mode not in ("min", "max"):
-            raise ConfigError(f"BestWeights: mode={mode!r} is not allowed. It must be 'min' or 'max'.")
+        if mode not in ("min", "max") and not (mode is None and "loss" in metric):
+            raise ConfigError(
+                f'BestWeights: Pass mode="max" if a higher {metric} is better, or else mode="min".'
+            )
+        self._model = model
         self._weights = WeightCopy(model)
         self._metric = metric
         self._sign = 1 if mode == "max" else -1
@@ -122,8 +130,15 @@ class BestWeights:
         self.step = 0
         self.evaluations_since = 0
 
-    def _attach(self, optimizer: Any, completed_steps: Callable[[], int]) -> None:
-        self._weights.watch(optimizer)
+    def _attach(self, parts: Mapping[str, Any], completed_steps: Callable[[], int]) -> None:
+        """Begin to serve the team that has these ``parts`` in its state."""
+        modules = [part for part in parts.values() if isinstance(part, nn.Module)]
+        if set(self._model.parameters()) - {weight for module in modules for weight in module.parameters()}:
+            raise ConfigError(
+                "Team: BestWeights was created for another model than the team's. Create it again with "
+                "this one."
+            )
+        self._weights.watch(parts["optimizer"])
         self._completed_steps = completed_steps
 
     @property
@@ -156,14 +171,19 @@ class BestWeights:
                 "those as BestWeights(model, metric=NAME)."
             )
         metrics = {name: as_number(value, f"BestWeights: {name}") for name, value in values.items()}
-        value, best = metrics[self._metric], self.score
-        if not math.isfinite(value) or (best is not None and self._sign * (value - best) <= self._min_delta):
+        if not self._is_better(metrics[self._metric]):
             self.evaluations_since += 1
             return False
         self._weights.remember()
         self._metrics, self.step, self.evaluations_since = metrics, self._completed_steps(), 0
         self._report()
         return True
+
+    def _is_better(self, value: float) -> bool:
+        best = self.score
+        if best is None or not math.isfinite(value):
+            return math.isfinite(value)
+        return self._sign * (value - best) > max(self._min_delta, ROUNDING * abs(best))
 
     def restore(self) -> None:
         """Load the best weights into the model. After the loop, any member can do that by itself.
@@ -174,7 +194,7 @@ class BestWeights:
         if self.score is None:
             raise ConfigError(
                 f"BestWeights: There are no best weights, because update() has had no finite {self._metric}. "
-                "If the run can be stopped before its first evaluation, check team.is_paused first."
+                "Call it on all members, not only on the leader, and check team.is_paused after the loop."
             )
         self._weights.restore()
 

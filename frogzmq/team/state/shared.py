@@ -53,6 +53,7 @@ class SharedState:
         settings: The script's initial settings, as text by field name. Two members run the same experiment
             if the fields that both have are equal.
         optimizer_fields: The names of the settings that describe the optimizers and their schedulers.
+        model_fields: Those that describe the model's tensors.
 
     Raises:
         ConfigError: If a part cannot be sent to another machine, or, with ``verify_frozen``, cannot load
@@ -128,7 +129,9 @@ class SharedState:
         for name, scaler in self._scalers().items():
             fields[f"{name}.enabled"] = str(scaler.is_enabled())
             self._overridable |= settings.scaler_fields(name, scaler.state_dict())
-        fields |= settings.model_fields(self.model) | self._overridable
+        layout = settings.model_fields(self.model)
+        self.model_fields = frozenset(settings.summarize(layout))
+        fields |= layout | self._overridable
         optimizing = {name: kind for name, kind in self._classes.items() if name in self._setups}
         for name, setup in self._setups.items():
             fields |= setup.layout | setup.options | setup.functions

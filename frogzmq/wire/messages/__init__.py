@@ -10,4 +10,4 @@ from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 __all__ = ["PROTOCOL", "GroupOptions", "Identity", "JoinGroup", "Member"]  # public, for ``Client.join``
 
-PROTOCOL = 29  #: Version of all messages between processes. Both ends of a connection must use the same one.
+PROTOCOL = 30  #: Version of all messages between processes. Both ends of a connection must use the same one.

@@ -10,6 +10,7 @@ import atexit
 import builtins
 import logging
 import sys
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -32,6 +33,7 @@ class _EndedLoop(NamedTuple):
 
 
 _ended: list[_EndedLoop] = []
+_ended_counts: Counter[Path] = Counter()
 forks.in_child(_ended.clear)
 
 
@@ -44,18 +46,24 @@ def is_interactive() -> bool:
     return hasattr(builtins, "__IPYTHON__") or hasattr(sys, "ps1")
 
 
-def begin_loop(directory: Path) -> None:
-    """Finish the runs that this process has ended in a directory, and delete the markers of earlier ones."""
+def begin_loop(directory: Path) -> int:
+    """Finish the runs that this process has ended in a directory, and delete the markers of earlier ones.
+
+    Returns:
+        The number of those runs, or 0 in a notebook, whose cells run in any order.
+    """
     confirm(directory)
     for marker in directory.glob(f"step-*{_MARKER_SUFFIX}"):
         with suppress(OSError):
             files.remove(marker)
+    return 0 if is_interactive() else _ended_counts[directory]
 
 
 def end_loop(directory: Path, position: Position, *, is_leader: bool) -> None:
     """Note that a run has taken its last step. Call this before the final checkpoint is saved."""
     marker = directory / f"step-{position.step:012}{_MARKER_SUFFIX}"
     _ended.append(_EndedLoop(directory, position.lineage, marker, is_leader))
+    _ended_counts[directory] += 1
     if is_leader:
         with suppress(OSError):  # the checkpoint reports a directory that cannot be written
             marker.touch()
