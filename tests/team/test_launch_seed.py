@@ -33,7 +33,10 @@ def train(directory=None, steps=4):
 
 @pytest.fixture
 def use_seed(monkeypatch):
-    return lambda seed: monkeypatch.setenv(LAUNCH_VARIABLE, LaunchInfo(seed=seed).model_dump_json())
+    def use(seed):
+        monkeypatch.setenv(LAUNCH_VARIABLE, LaunchInfo(seed=seed, command="program").model_dump_json())
+
+    return use
 
 
 def test_a_run_continues_only_with_the_first_seed_that_it_has_recorded(scripted, use_seed, tmp_path):
