@@ -17,7 +17,7 @@ INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile 
 # pip would compile on one core, including the packages' own tests. Like pip, this ignores files that do not compile.
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
 # At most 8, because each pytest worker collects all tests and imports torch.
-CORES = $$($(BIN)/python -c 'from frogzmq.platform.processes import usable_cpu_count; print(min(usable_cpu_count(), 8))')
+CORES = $$($(BIN)/python -c 'from frogzmq.base.platform.processes import usable_cpu_count; print(min(usable_cpu_count(), 8))')
 STAMP = $(VENV)/.frogzmq-installed
 ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
 DOCS = $(VENV)/.frogzmq-docs

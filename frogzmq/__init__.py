@@ -17,10 +17,6 @@ if TYPE_CHECKING:
     from frogzmq.algorithms.replica_sync import keep_in_sync
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
     from frogzmq.backend.rendezvous.init_method import num_nodes_waiting, waiting
-    from frogzmq.client.client import Client
-    from frogzmq.client.options import Options
-    from frogzmq.client.progress import stats
-    from frogzmq.client.script_metrics import log
     from frogzmq.errors import (
         ConfigError,
         ContentNotFound,
@@ -37,6 +33,10 @@ if TYPE_CHECKING:
         VersionMismatch,
         WireError,
     )
+    from frogzmq.fabric.client.client import Client
+    from frogzmq.fabric.client.options import Options
+    from frogzmq.fabric.client.progress import stats
+    from frogzmq.fabric.client.script_metrics import log
     from frogzmq.team.state.best import BestWeights
     from frogzmq.team.state.checkpoint import Checkpoint
     from frogzmq.team.team import Team
@@ -81,17 +81,17 @@ __all__ = [
 _LAZY_MODULES = {
     "BestWeights": "frogzmq.team.state.best",
     "Checkpoint": "frogzmq.team.state.checkpoint",
-    "Client": "frogzmq.client",
-    "Options": "frogzmq.client.options",
+    "Client": "frogzmq.fabric.client",
+    "Options": "frogzmq.fabric.client.options",
     "Team": "frogzmq.team.team",
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",
     "fingerprint": "frogzmq.backend.receipts",
     "keep_in_sync": "frogzmq.algorithms.replica_sync",
-    "log": "frogzmq.client.script_metrics",
+    "log": "frogzmq.fabric.client.script_metrics",
     "num_nodes_waiting": "frogzmq.backend.rendezvous.init_method",
     "receipts": "frogzmq.backend.receipts",
-    "stats": "frogzmq.client.progress",
+    "stats": "frogzmq.fabric.client.progress",
     "waiting": "frogzmq.backend.rendezvous.init_method",
 }
 
@@ -139,7 +139,7 @@ def install(*, as_gloo: bool | None = None) -> None:
     """
     register()
     if as_gloo is None:
-        from frogzmq.config import as_gloo_from_environment
+        from frogzmq.fabric.config import as_gloo_from_environment
 
         as_gloo = as_gloo_from_environment()
     if as_gloo is not None:

@@ -25,13 +25,13 @@ from frogzmq.backend.errors import untraced
 from frogzmq.backend.process_group import FrogProcessGroup
 from frogzmq.backend.receipts import compare_fingerprints
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.limits import TEAM_MEMBERS
 from frogzmq.team.context import current_context
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.member import MemberOptions, RunPlan
 from frogzmq.team.protocol.requirements import FixedRanks
 from frogzmq.team.protocol.setups import make_setup
-from frogzmq.wire.limits import TEAM_MEMBERS
 
 __all__ = ["DiLoCo"]
 

@@ -14,8 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq import addresses
-from frogzmq.addresses import (
+from frogzmq.base.platform.network import netns_id
+from frogzmq.fabric import addresses
+from frogzmq.fabric.addresses import (
     InterfaceAddress,
     candidate_addresses,
     is_dialable,
@@ -23,7 +24,6 @@ from frogzmq.addresses import (
     source_addresses,
     tcp_endpoint,
 )
-from frogzmq.platform.network import netns_id
 
 INTERFACES = [
     InterfaceAddress("lo", "127.0.0.1"),
@@ -133,7 +133,7 @@ def test_endpoints_bracket_ipv6():
 
 @pytest.mark.integration
 def test_netns_id_is_the_same_in_another_process():
-    code = "from frogzmq.platform.network import netns_id; print(netns_id())"
+    code = "from frogzmq.base.platform.network import netns_id; print(netns_id())"
     other = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )
@@ -146,7 +146,7 @@ def test_netns_id_is_the_same_in_another_process():
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_netns_id_differs_in_another_namespace():
     code = (
-        "from frogzmq.addresses import *; from frogzmq.platform.network import *; "
+        "from frogzmq.fabric.addresses import *; from frogzmq.base.platform.network import *; "
         "print(netns_id(), candidate_addresses())"
     )
     other = run("unshare", "--net", sys.executable, "-c", code)

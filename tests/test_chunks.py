@@ -10,8 +10,8 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.digests import CHUNK_BYTES, chunk_ranges, digest_chunk, matches
-from frogzmq.types import Digest
+from frogzmq.base.digests import CHUNK_BYTES, chunk_ranges, digest_chunk, matches
+from frogzmq.base.types import Digest
 
 GOLDEN = {
     b"": "c05c2bf7c7193a356c65f828daa1cd913321e60776621d1f5d50aa1086b498f0",

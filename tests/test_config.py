@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from frogzmq import config
-from frogzmq.config import PeerConfig, group_options, load_config
+from frogzmq.base.types import Mode, Order
 from frogzmq.errors import ConfigError
-from frogzmq.types import Mode, Order
+from frogzmq.fabric import config
+from frogzmq.fabric.config import PeerConfig, group_options, load_config
 
 
 @pytest.fixture
@@ -211,7 +211,7 @@ def test_an_unknown_variable_is_warned_about_once() -> None:
 
 @pytest.mark.parametrize("name", ["receipts", "verify"])
 def test_receipts_are_off_by_default(name: str) -> None:
-    from frogzmq.config import group_options
+    from frogzmq.fabric.config import group_options
 
     variable = f"FROGZMQ_{name.upper()}"
     assert not group_options({}).keeps_receipts

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from frogzmq.config import locate_runtime_dir, runtime_dir, state_dir, xdg_dir
+from frogzmq.base.platform import PORTABLE
 from frogzmq.errors import ConfigError
-from frogzmq.keys.keys import load_or_create
-from frogzmq.platform import PORTABLE
-from frogzmq.runtime import directories
+from frogzmq.fabric.config import locate_runtime_dir, runtime_dir, state_dir, xdg_dir
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.runtime import directories
 
 
 def test_runtime_dir_is_created_private(tmp_path: Path) -> None:

@@ -18,12 +18,12 @@ import pytest
 from typer.main import get_command
 
 import frogzmq
+from frogzmq.base.digests import digest_chunk
 from frogzmq.cli.main import app
 from frogzmq.cli.model import app as model
 from frogzmq.cli.service import app as service
 from frogzmq.cli.worker import app as worker
-from frogzmq.config import VARIABLES
-from frogzmq.digests import digest_chunk
+from frogzmq.fabric.config import VARIABLES
 from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
 from frogzmq.workbench.campaign.main import app as campaign

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from support.commands import frogzmq
 
-from frogzmq import files
-from frogzmq.config import load_config
+from frogzmq.base import files
+from frogzmq.base.platform.files import access_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, StoreFull
-from frogzmq.platform.files import access_of
+from frogzmq.fabric.config import load_config
 
 TEXT = 'name = "Größe"\nuplink = "8Mbit"\n'
 

@@ -16,7 +16,7 @@ from support.leftovers import running_pids
 from support.netns import Lan, netns_unavailable_reason
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.compat import SAFE_PATH
+from frogzmq.base.compat import SAFE_PATH
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

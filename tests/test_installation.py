@@ -12,7 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 from support.fleet import ROOT
 
-from frogzmq.compat import tomllib
+from frogzmq.base.compat import tomllib
 
 PYTHONS = [f"3.{minor}" for minor in range(10, 16)]
 LINES = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from frogzmq.logs import log_routine
+from frogzmq.base.logs import log_routine
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.digests import FANOUT, digest_chunk, root_of
+from frogzmq.base.digests import FANOUT, digest_chunk, root_of
+from frogzmq.base.types import Digest
 from frogzmq.errors import WireError
-from frogzmq.types import Digest
 
 GOLDEN = {
     0: "84be1f6839a550f61560866560316d83b6daee54289bec9d9b6e66c55822f178",

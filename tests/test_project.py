@@ -16,8 +16,8 @@ import pytest
 from hatchling.builders.wheel import WheelBuilder
 
 import frogzmq
-from frogzmq.compat import tomllib
-from frogzmq.config import VARIABLES, PeerConfig, load_config
+from frogzmq.base.compat import tomllib
+from frogzmq.fabric.config import VARIABLES, PeerConfig, load_config
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.simulator.scenario import Scenario
 
@@ -78,7 +78,7 @@ def test_entry_points_exist() -> None:
     ("module", "heavy"),
     [
         ("frogzmq", ["torch", "zmq", "numpy", "pydantic"]),
-        ("frogzmq.daemon.main", ["torch", "numpy", "sqlite3", "cryptography", "zeroconf"]),
+        ("frogzmq.fabric.daemon.main", ["torch", "numpy", "sqlite3", "cryptography", "zeroconf"]),
     ],
 )
 def test_importing_loads_nothing_heavy(module: str, heavy: list[str]) -> None:
@@ -162,12 +162,19 @@ def test_example_settings_can_be_read(path: Path) -> None:
 # ----------------------------------------------------------------------- code structure
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "module", ["core.peer", "core.plan", "wire.frames", "core.collectives.receipts", "digests"]
+    "module",
+    [
+        "fabric.core.peer",
+        "fabric.core.plan",
+        "fabric.wire.frames",
+        "fabric.core.collectives.receipts",
+        "base.digests",
+    ],
 )
 def test_the_core_loads_no_sockets_threads_or_torch(module: str) -> None:
     code = (
         f"import sys, frogzmq.{module};"
-        "print([m for m in ('zmq', 'torch', 'asyncio', 'frogzmq.daemon') if m in sys.modules])"
+        "print([m for m in ('zmq', 'torch', 'asyncio', 'frogzmq.fabric.daemon') if m in sys.modules])"
     )
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True

@@ -18,8 +18,8 @@ from support.pool import Pool
 from support.waiting import wait_until
 
 import frogzmq
-from frogzmq.config import PeerConfig, load_config
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.config import PeerConfig, load_config
 
 SETTINGS = [("encryption", "secrecy", "off"), ("compression", "packing", False), ("tcp_mss", "segment", 1180)]
 each_setting = pytest.mark.parametrize(("new", "old", "value"), SETTINGS)

@@ -18,9 +18,9 @@ import pytest
 from support.commands import frogzmq as frogzmq_command
 
 import frogzmq
-from frogzmq.config import load_config
-from frogzmq.keys.keys import load, read_token
-from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.fabric.config import load_config
+from frogzmq.fabric.keys.keys import load, read_token
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.workbench.campaign.record import read_record
 from frogzmq.workbench.lab.layout import load_layout
 from frogzmq.workbench.simulator.scenario import load_scenario

@@ -16,13 +16,13 @@ import pytest
 from support.fleet import Fleet
 from support.hooked import Launch
 
-from frogzmq.client.launches import read_report
-from frogzmq.fleet.service_hosts import ServiceHosts
-from frogzmq.remote.launcher.history import History
-from frogzmq.remote.launcher.records import Records
-from frogzmq.remote.worker.records import JobRecord
-from frogzmq.ssh.logins import read_logins
-from frogzmq.wire.runs import LoopState, TrainingReport
+from frogzmq.fabric.client.launches import read_report
+from frogzmq.fabric.ssh.logins import read_logins
+from frogzmq.fabric.wire.runs import LoopState, TrainingReport
+from frogzmq.fleet.install.service_hosts import ServiceHosts
+from frogzmq.fleet.remote.launcher.history import History
+from frogzmq.fleet.remote.launcher.records import Records
+from frogzmq.fleet.remote.worker.records import JobRecord
 
 JOB = "e2706732cc5c104b6df092948ed9985f"
 SCRIPT_DIGEST = "fb4ea3f37095"

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from support.virtual_workers import World
 
-from frogzmq.keys.keys import load_or_create
-from frogzmq.remote.launcher.history import History, launch_id
-from frogzmq.remote.launcher.listing import list_jobs
-from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.records import Records
-from frogzmq.wire.launch import LogRequest, Results, StatusRequest
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.wire.launch import LogRequest, Results, StatusRequest
+from frogzmq.fleet.remote.launcher.history import History, launch_id
+from frogzmq.fleet.remote.launcher.listing import list_jobs
+from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.records import Records
 
 JOBS = [
     "direct",  # elastic and not queued, running on a

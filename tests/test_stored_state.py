@@ -26,16 +26,16 @@ from safetensors.numpy import load_file
 from support.fleet import Fleet, _environment
 
 from frogzmq import Checkpoint
-from frogzmq.keys.keys import load_or_create
-from frogzmq.remote.launcher.records import Records
-from frogzmq.remote.worker.job import JobContext
-from frogzmq.remote.worker.records import PastJobs
-from frogzmq.remote.worker.service import Worker
-from frogzmq.remote.worker.settings import Policy
-from frogzmq.remote.worker.workspace import Resources
-from frogzmq.store.checkout import checkout
-from frogzmq.store.disk import Store
-from frogzmq.wire import launch
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.store.checkout import checkout
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire import launch
+from frogzmq.fleet.remote.launcher.records import Records
+from frogzmq.fleet.remote.worker.job import JobContext
+from frogzmq.fleet.remote.worker.records import PastJobs
+from frogzmq.fleet.remote.worker.service import Worker
+from frogzmq.fleet.remote.worker.settings import Policy
+from frogzmq.fleet.remote.worker.workspace import Resources
 
 FINISHED_JOB = "378bc5059cf8f3f1f59237979223c213"
 STOPPED_JOB = "5a6fcafa5baa3c65f152753fb09c3723"

@@ -1,4 +1,4 @@
-"""A lint rule: code that depends on the operating system belongs in ``frogzmq/platform/``.
+"""A lint rule: code that depends on the operating system belongs in ``frogzmq/base/platform/``.
 
 ``make check`` runs it. Ruff's ``banned-api`` cannot do this job, because it matches neither name prefixes,
 keyword arguments nor paths.
@@ -14,7 +14,7 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1] / "frogzmq"
 # Network namespaces and the link emulator are Linux-only.
-EXEMPT = ("platform", "workbench/lab", "workbench/bench/lab", "workbench/bench/lan")
+EXEMPT = ("base/platform", "workbench/lab", "workbench/bench/lab", "workbench/bench/lan")
 
 # Names that Linux, macOS or Windows lacks, or that mean something else on one of them.
 _OS_NAMES = (
@@ -70,7 +70,7 @@ def main() -> int:
         for line, use in violations(path.read_text(encoding="utf-8"))
     ]
     if found:
-        print(*found, "Use an interface in frogzmq/platform/, or add one.", sep="\n")
+        print(*found, "Use an interface in frogzmq/base/platform/, or add one.", sep="\n")
     return bool(found)
 
 

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from frogzmq.backend.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
 from frogzmq.errors import ConfigError, Mismatch
-from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
 
 __all__ = ["ReplicaSync", "keep_in_sync"]
 

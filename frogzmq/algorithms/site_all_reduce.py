@@ -23,8 +23,8 @@ from torch import Tensor
 
 from frogzmq.algorithms.all_reduce import GroupTransport
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode
-from frogzmq.client.group import GroupHandle
-from frogzmq.tensors.conversion import as_bytes
+from frogzmq.backend.tensors.conversion import as_bytes
+from frogzmq.fabric.client.group import GroupHandle
 
 SITE_TAG = 2
 

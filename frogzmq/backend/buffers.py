@@ -13,10 +13,17 @@ import torch
 from torch import Tensor
 
 from frogzmq.backend.errors import BadTensor, UnsupportedType
-from frogzmq.tensors.accelerator import is_accelerator, need_one_thread
-from frogzmq.tensors.conversion import TORCH_DTYPES, Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
-from frogzmq.tensors.staging import OutputStaging
-from frogzmq.types import DTYPES
+from frogzmq.backend.tensors.accelerator import is_accelerator, need_one_thread
+from frogzmq.backend.tensors.conversion import (
+    TORCH_DTYPES,
+    Bytes,
+    as_bytes,
+    as_carrier_dtype,
+    is_plain,
+    read_bytes,
+)
+from frogzmq.backend.tensors.staging import OutputStaging
+from frogzmq.base.types import DTYPES
 
 _deferred_write_backs: deque[Callable[[], None]] = deque()
 

@@ -15,13 +15,13 @@ from frogzmq.backend.reconfigure import GroupParticipant, acquire_client, unform
 from frogzmq.backend.rendezvous.init_method import departed_job_ranks, leave_job
 from frogzmq.backend.rendezvous.new_group import FormedGroup, Liveness, rendezvous_group
 from frogzmq.backend.torch_version import patch_barrier_and_timeout
-from frogzmq.client.client import Client
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.lifecycle import summarize_error
-from frogzmq.client.options import options_from
-from frogzmq.config import environment, warn_unknown_variables
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
-from frogzmq.wire.messages.groups import JoinGroup
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.lifecycle import summarize_error
+from frogzmq.fabric.client.options import options_from
+from frogzmq.fabric.config import environment, warn_unknown_variables
+from frogzmq.fabric.wire.messages.groups import JoinGroup
 
 # While a new group forms, a rank asks its peer this often which ranks have left the default group.
 PEER_QUERY_INTERVAL_S = 5.0

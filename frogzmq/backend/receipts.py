@@ -23,13 +23,13 @@ from blake3 import blake3
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.backend.errors import UnsupportedType, as_torch_errors, untraced
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.client.group import GroupHandle
-from frogzmq.core.collectives.receipts import Difference, first_difference
-from frogzmq.digests import root_of, tensor_root
+from frogzmq.backend.tensors.conversion import read_bytes
+from frogzmq.base.digests import root_of, tensor_root
+from frogzmq.base.text import inflect
+from frogzmq.base.types import Descriptor, Digest, OpKind, ReduceOp
 from frogzmq.errors import ConfigError, IntegrityError
-from frogzmq.tensors.conversion import read_bytes
-from frogzmq.text import inflect
-from frogzmq.types import Descriptor, Digest, OpKind, ReduceOp
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.core.collectives.receipts import Difference, first_difference
 
 RECEIPT_TIMEOUT_S = 5.0
 """Maximum wait for the receipts of completed ops. The peer computes their digests only when it is idle."""

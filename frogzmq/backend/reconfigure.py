@@ -26,16 +26,16 @@ from pydantic import BaseModel
 
 from frogzmq.backend.rendezvous.init_method import leave_job
 from frogzmq.backend.work import completer
-from frogzmq.client.client import Client
-from frogzmq.client.group import GroupHandle
-from frogzmq.config import environment
-from frogzmq.core.connections.contact import host_of
+from frogzmq.base.platform import forks
 from frogzmq.errors import ConfigError, FrogError, GroupBroken, Mismatch, VersionMismatch
-from frogzmq.platform import forks
-from frogzmq.wire.limits import GROUP_RANKS
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import JoinGroup, Member
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.config import environment
+from frogzmq.fabric.core.connections.contact import host_of
+from frogzmq.fabric.wire.limits import GROUP_RANKS
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import JoinGroup, Member
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class SharedClient:
         master = environment().get("MASTER_ADDR", "")
         if not master or len(identity.endpoints) < 2:
             return identity
-        from frogzmq.addresses import candidate_addresses
+        from frogzmq.fabric.addresses import candidate_addresses
 
         preferred_hosts = candidate_addresses(master)
         pub_by_endpoint = dict(zip(identity.endpoints, identity.pub_endpoints, strict=False))

@@ -37,15 +37,15 @@ from torch.utils._pytree import tree_leaves
 from frogzmq.backend import Duration, to_seconds
 from frogzmq.backend.buffers import run_deferred_write_backs
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import OpHandle
-from frogzmq.client.messages import MessageHandle
-from frogzmq.client.progress import progress
-from frogzmq.client.segments import Series
-from frogzmq.core.events import ANY_RANK
+from frogzmq.backend.tensors.accelerator import accelerator_of, need_one_thread
+from frogzmq.base.platform import forks
 from frogzmq.errors import FrogError as PlainError
-from frogzmq.platform import forks
-from frogzmq.tensors.accelerator import accelerator_of, need_one_thread
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.handles import OpHandle
+from frogzmq.fabric.client.messages import MessageHandle
+from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.client.segments import Series
+from frogzmq.fabric.core.events import ANY_RANK
 
 IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32

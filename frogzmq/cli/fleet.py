@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from frogzmq.base.files import expand_path
+from frogzmq.base.text import format_bytes
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.commands import EXIT_CHECK_FAILED, print_note
-from frogzmq.config import environment
 from frogzmq.errors import ConfigError
-from frogzmq.files import expand_path
-from frogzmq.fleet import UPGRADE_TIMEOUT_S
-from frogzmq.text import format_bytes
+from frogzmq.fabric.config import environment
+from frogzmq.fleet.commands import EXIT_CHECK_FAILED, print_note
+from frogzmq.fleet.install import UPGRADE_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from frogzmq.fleet.rollout import Participant
+    from frogzmq.fleet.install.rollout import Participant
 
 Now = Annotated[
     bool,
@@ -76,8 +76,8 @@ def add(  # noqa: PLR0913, PLR0917  these are the command's options
 
     The exit code is 1 unless all machines are ready.
     """
-    from frogzmq.fleet.add import add as add_machines
-    from frogzmq.ssh.destination import Destination
+    from frogzmq.fabric.ssh.destination import Destination
+    from frogzmq.fleet.install.add import add as add_machines
 
     key_file = str(expand_path(identity, environment(), "-i").absolute()) if identity else None
     if key_file and not Path(key_file).is_file():
@@ -109,7 +109,7 @@ def upgrade(
 
     The exit code is 1 unless all machines match.
     """
-    from frogzmq.fleet.upgrade import upgrade as upgrade_machines
+    from frogzmq.fleet.install.upgrade import upgrade as upgrade_machines
 
     names = [name.strip() for text in on or [] for name in text.split(",")]
     _print_results(upgrade_machines(runtime, names, timeout, print_note, now=now))
@@ -117,7 +117,7 @@ def upgrade(
 
 def _print_results(machines: list[Participant]) -> None:
     from frogzmq.cli.jobs.tables import describe_devices
-    from frogzmq.fleet.rollout import summarize
+    from frogzmq.fleet.install.rollout import summarize
 
     for machine in machines:
         if worker := machine.worker:

@@ -10,7 +10,7 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from frogzmq.text import format_duration
+from frogzmq.base.text import format_duration
 
 Row = Mapping[str, Any]
 Names = Mapping[str, str]  # display names by peer id

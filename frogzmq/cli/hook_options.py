@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from frogzmq.errors import ConfigError
-from frogzmq.programs.hooks import Hooks
+from frogzmq.integrations.programs.hooks import Hooks
 
 DEFAULT_SYNC_EVERY = 30
 MAX_SEED = 2**32 - 1  # the limit of NumPy and of PYTHONHASHSEED

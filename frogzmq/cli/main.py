@@ -1,6 +1,6 @@
 """Argument parsing for the ``frogzmq`` commands.
 
-Each command checks its options and calls one function in another module. ``frogzmq.commands`` turns a
+Each command checks its options and calls one function in another module. ``frogzmq.fleet.commands`` turns a
 ``FrogError`` into a one-line message. The docstrings and ``help`` texts here are the ``--help`` output and
 the CLI reference, so they are plain text without backticks.
 """
@@ -12,12 +12,14 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from frogzmq import platform
+from frogzmq.base import platform
 from frogzmq.cli import hook_options, options
 from frogzmq.cli.fleet import add, upgrade
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.commands import (
+from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import as_range, locate_runtime_dir
+from frogzmq.fleet.commands import (
     EXIT_CHECK_FAILED,
     SectionedCommand,
     new_app,
@@ -25,8 +27,6 @@ from frogzmq.commands import (
     report_unknown_variables,
     show_version,
 )
-from frogzmq.config import as_range, locate_runtime_dir
-from frogzmq.errors import ConfigError
 
 SECTIONS = {
     "First steps": ("add", "invite", "join", "worker", "run"),
@@ -94,21 +94,21 @@ def peer(
                 "--restart keeps the peer's settings file and can only be combined with --runtime-dir. To "
                 "use another file, run `frogzmq peer --stop`, then `frogzmq peer --config FILE`."
             )
-        from frogzmq.client import lifecycle
+        from frogzmq.fabric.client import lifecycle
 
         print(f"Restarted the peer (pid {lifecycle.restart(locate_runtime_dir(explicit=runtime)[0])}).")
         return
     if stop:
         if config is not None or ephemeral:
             raise ConfigError("--stop can only be combined with --runtime-dir.")
-        from frogzmq.client.peer_query import PeerQuery
+        from frogzmq.fabric.client.peer_query import PeerQuery
 
         report_unknown_variables()
         with PeerQuery(locate_runtime_dir(explicit=runtime)[0]) as running:
             running.stop()
             print(f"Stopped peer {running.welcome.who.name} (pid {running.welcome.pid}).")
         return
-    from frogzmq.daemon.main import run
+    from frogzmq.fabric.daemon.main import run
 
     raise typer.Exit(run(config, ephemeral=ephemeral, directory=runtime))
 
@@ -262,8 +262,8 @@ def run(  # noqa: PLR0913  one parameter per option
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
         from frogzmq.cli.jobs.launch import launch
-        from frogzmq.remote.launcher.contents import CommandLine
-        from frogzmq.remote.launcher.start.options import LaunchOptions
+        from frogzmq.fleet.remote.launcher.contents import CommandLine
+        from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 
         line = CommandLine(script, arguments or (), module, share or (), _last_output(output), env or ())
         how = LaunchOptions(

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from frogzmq.commands import EXIT_CHECK_FAILED, new_app
+from frogzmq.base.text import format_bytes, printable_lines
 from frogzmq.errors import ConfigError
-from frogzmq.text import format_bytes, printable_lines
+from frogzmq.fleet.commands import EXIT_CHECK_FAILED, new_app
 
 if TYPE_CHECKING:
     from frogzmq.integrations.transformers.fit import Fit, Space

@@ -9,11 +9,11 @@ from typing import Annotated
 
 import typer
 
-from frogzmq.commands import DEFAULT_MAX_RESTARTS
-from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
-from frogzmq.wire import limits
-from frogzmq.wire.runs import RunChoice
+from frogzmq.fabric.config import as_bytes
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fleet.commands import DEFAULT_MAX_RESTARTS
 
 RuntimeDir = Annotated[
     Path | None,

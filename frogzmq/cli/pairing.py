@@ -15,20 +15,19 @@ from typing import Any
 
 from rich.text import Text
 
-from frogzmq.addresses import DEFAULT_PORT, as_endpoint
+from frogzmq.base.files import decode, expand_path
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
-from frogzmq.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
-from frogzmq.client.peer_query import ensure_persistent_peer, read_snapshot
-from frogzmq.client.snapshot import MachineStatus
-from frogzmq.commands import console, print_note
-from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
-from frogzmq.core.connections.authorization import Source
-from frogzmq.core.connections.contact import other_protocol_text
 from frogzmq.errors import ConfigError
-from frogzmq.files import decode, expand_path
-from frogzmq.keys import keys
-from frogzmq.keys.invitations import INVITATION_PREFIX, make_invitation, write_invitation
-from frogzmq.keys.known_hosts import (
+from frogzmq.fabric.addresses import DEFAULT_PORT, as_endpoint
+from frogzmq.fabric.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
+from frogzmq.fabric.client.peer_query import ensure_persistent_peer, read_snapshot
+from frogzmq.fabric.client.snapshot import MachineStatus
+from frogzmq.fabric.config import environment, locate_runtime_dir, runtime_dir, state_dir
+from frogzmq.fabric.core.connections.authorization import Source
+from frogzmq.fabric.core.connections.contact import other_protocol_text
+from frogzmq.fabric.keys import keys
+from frogzmq.fabric.keys.invitations import INVITATION_PREFIX, make_invitation, write_invitation
+from frogzmq.fabric.keys.known_hosts import (
     MAX_INVITES,
     Invite,
     KnownHost,
@@ -36,10 +35,11 @@ from frogzmq.keys.known_hosts import (
     KnownHostsData,
     valid_endpoints,
 )
-from frogzmq.remote.worker.settings import withdraw_revoked
-from frogzmq.ssh.logins import read_logins, set_tunnel
-from frogzmq.ssh.tunnel import Tunnel
-from frogzmq.wire import limits
+from frogzmq.fabric.ssh.logins import read_logins, set_tunnel
+from frogzmq.fabric.ssh.tunnel import Tunnel
+from frogzmq.fabric.wire import limits
+from frogzmq.fleet.commands import console, print_note
+from frogzmq.fleet.remote.worker.settings import withdraw_revoked
 
 CONNECT_TIMEOUT_S = 25.0  # how long `join` waits for the two peers to connect after pairing
 # expired invites are kept this long, so that a late `join` gets a specific error
@@ -317,7 +317,7 @@ def invite(runtime: Path | None, valid_for: str) -> None:
 
 def join(runtime: Path | None, text: str) -> None:
     """Redeem an invite token, authorize the inviting machine, and wait for the two peers to connect."""
-    from frogzmq.daemon.discovery.join import join as redeem_token
+    from frogzmq.fabric.daemon.discovery.join import join as redeem_token
 
     text = _read_token_argument(text)
     if INVITATION_PREFIX in text:

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from frogzmq.base.text import format_duration
 from frogzmq.cli.formatting import Columns, table
-from frogzmq.commands import console
-from frogzmq.config import as_bytes, as_rate, as_seconds
-from frogzmq.daemon.bandwidth.compression import is_slow_link
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.fabric.config import as_bytes, as_rate, as_seconds
+from frogzmq.fabric.daemon.bandwidth.compression import is_slow_link
+from frogzmq.fleet.commands import console
 from frogzmq.team.protocol.encodings import GradientSize
-from frogzmq.text import format_duration
 
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
 # relative size of float32 data after the lossless compression on slow links (``wire.floats``)
@@ -273,7 +273,7 @@ def _measured_links(directory: Path) -> list[Link]:
     """
     from frogzmq.cli.monitor.feed import read_state_once
     from frogzmq.cli.pairing import report_other_protocols
-    from frogzmq.client.peer_query import PeerQuery
+    from frogzmq.fabric.client.peer_query import PeerQuery
 
     alternative = "Alternatively, specify the bandwidth of each machine, as in --machines 20Mbit,50Mbit."
     try:

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeAlias
 
-from frogzmq.compat import Self
-from frogzmq.text import format_bytes, printable_lines
+from frogzmq.base.compat import Self
+from frogzmq.base.text import format_bytes, printable_lines
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID

@@ -6,13 +6,13 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.client.script import digest_words
-from frogzmq.config import as_range
 from frogzmq.errors import ConfigError
-from frogzmq.local_launcher import launcher, scripts
-from frogzmq.programs.hooks import Hooks
-from frogzmq.wire.limits import TEAM_MEMBERS
-from frogzmq.wire.runs import RunChoice
+from frogzmq.fabric.client.script import digest_words
+from frogzmq.fabric.config import as_range
+from frogzmq.fabric.wire.limits import TEAM_MEMBERS
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fleet.local import launcher, scripts
+from frogzmq.integrations.programs.hooks import Hooks
 
 NAME_CHARS = 64
 DIGEST_CHARS = 6

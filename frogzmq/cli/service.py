@@ -10,11 +10,14 @@ from typing import Annotated
 
 import typer
 
+from frogzmq.base.compat import module_command
+from frogzmq.base.files import expand_path, explain_os_errors, read_json, write_atomic
+from frogzmq.base.platform import local_socket, processes
+from frogzmq.base.platform.files import current_user, make_private_dir
 from frogzmq.cli import worker as worker_commands
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.commands import EXIT_CHECK_FAILED, new_app, print_note
-from frogzmq.compat import module_command
-from frogzmq.config import (
+from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fabric.config import (
     SOCKET_NAME,
     environment,
     load_config,
@@ -24,20 +27,17 @@ from frogzmq.config import (
     state_dir,
     xdg_dir,
 )
-from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.files import expand_path, explain_os_errors, read_json, write_atomic
-from frogzmq.fleet import service_hosts, systemd
-from frogzmq.fleet.login_shell import worker_variables
-from frogzmq.fleet.service_hosts import ServiceHosts
-from frogzmq.fleet.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
-from frogzmq.platform import local_socket, processes
-from frogzmq.platform.files import current_user, make_private_dir
-from frogzmq.remote.worker.settings import Policy, describe_allowed, worker_dir
-from frogzmq.runtime.directories import machine_name
-from frogzmq.runtime.upgrade import has_worker
-from frogzmq.store.settings import RECORD_NAME
-from frogzmq.wire.launch import JobState
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.runtime.directories import machine_name
+from frogzmq.fabric.runtime.upgrade import has_worker
+from frogzmq.fabric.store.settings import RECORD_NAME
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.commands import EXIT_CHECK_FAILED, new_app, print_note
+from frogzmq.fleet.install import service_hosts, systemd
+from frogzmq.fleet.install.login_shell import worker_variables
+from frogzmq.fleet.install.service_hosts import ServiceHosts
+from frogzmq.fleet.install.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
+from frogzmq.fleet.remote.worker.settings import Policy, describe_allowed, worker_dir
 
 # How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
 TAKEOVER_TIMEOUT_S = 3600.0
@@ -222,7 +222,7 @@ def run(
     if worker:
         _run_worker()
         return
-    from frogzmq.daemon.main import run as run_peer
+    from frogzmq.fabric.daemon.main import run as run_peer
 
     deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
     if (pid := _peer_pid(_directory())) is not None:

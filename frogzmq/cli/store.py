@@ -14,19 +14,19 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.base.text import format_bytes
 from frogzmq.cli.options import RuntimeDir
 from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.cli.progress import ProgressBars
-from frogzmq.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
-from frogzmq.client.store import CatalogRow, StoreClient
-from frogzmq.commands import EXIT_ERROR, console, new_app, print_note
-from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
-from frogzmq.runtime.directories import is_listening
-from frogzmq.store.checkout import is_intact
-from frogzmq.store.disk import Store, StoreEntry, match_prefix
-from frogzmq.store.importing import add_path
-from frogzmq.text import format_bytes
+from frogzmq.fabric.client.downloads import LOOKUP_TIMEOUT_S, download, resolve_digest
+from frogzmq.fabric.client.store import CatalogRow, StoreClient
+from frogzmq.fabric.config import locate_runtime_dir
+from frogzmq.fabric.runtime.directories import is_listening
+from frogzmq.fabric.store.checkout import is_intact
+from frogzmq.fabric.store.disk import Store, StoreEntry, match_prefix
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fleet.commands import EXIT_ERROR, console, new_app, print_note
 
 app = new_app("Share files, directories and models between machines, by the digest of their content.")
 

@@ -9,24 +9,28 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from frogzmq.base.files import disk_of
+from frogzmq.base.text import format_bytes
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.machines import NamedMachine, find_allowable, find_machine, read_machines
-from frogzmq.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
-from frogzmq.config import environment, locate_runtime_dir, state_dir
 from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch
-from frogzmq.files import disk_of
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.remote.channel import WorkerChannel, read_status
-from frogzmq.remote.hours import ANY_TIME, parse_hours
-from frogzmq.remote.names import quote_job
-from frogzmq.remote.worker.lock import (
+from frogzmq.fabric.client.calls import RemoteCalls
+from frogzmq.fabric.client.machines import NamedMachine, find_allowable, find_machine, read_machines
+from frogzmq.fabric.config import environment, locate_runtime_dir, state_dir
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fabric.runtime.directories import is_listening
+from frogzmq.fabric.wire.launch import CleanRequest, Done, JobState, WorkerStatus
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
+from frogzmq.fleet.remote.channel import WorkerChannel, read_status
+from frogzmq.fleet.remote.hours import ANY_TIME, parse_hours
+from frogzmq.fleet.remote.names import quote_job
+from frogzmq.fleet.remote.worker.lock import (
     OTHER_PROTOCOL_TEXT,
     exclusive,
     has_worker_with_other_protocol,
     is_upgrading,
 )
-from frogzmq.remote.worker.settings import (
+from frogzmq.fleet.remote.worker.settings import (
     DRAINING_TEXT,
     Policy,
     SettingsFile,
@@ -34,13 +38,9 @@ from frogzmq.remote.worker.settings import (
     describe_allowed,
     worker_dir,
 )
-from frogzmq.runtime.directories import is_listening
-from frogzmq.text import format_bytes
-from frogzmq.wire.launch import CleanRequest, Done, JobState, WorkerStatus
-from frogzmq.wire.reports import printable
 
 if TYPE_CHECKING:
-    from frogzmq.remote.worker.usage import Usage
+    from frogzmq.fleet.remote.worker.usage import Usage
 
 STATUS_TIMEOUT_S = 10.0
 CLEAN_TIMEOUT_S = 1800.0
@@ -78,7 +78,7 @@ def worker(
         if allowed or hours is not None:
             raise ConfigError(f"--allow and --hours cannot be combined with `{ctx.invoked_subcommand}`.")
         return
-    from frogzmq.remote.worker.main import WorkerProcess
+    from frogzmq.fleet.remote.worker.main import WorkerProcess
 
     directory = _directory(ctx, runtime)
     with exclusive(state_dir(directory)):
@@ -237,7 +237,7 @@ def clean(
     Unfetched results, and the logs of queued jobs that their launcher has not copied, are kept unless you
     name their jobs or pass --unfetched. So is everything that a running or queued job uses.
     """
-    from frogzmq.remote.worker.storage import clean_while_stopped, find_ended_jobs
+    from frogzmq.fleet.remote.worker.storage import clean_while_stopped, find_ended_jobs
 
     directory = _directory(ctx, runtime)
     state = state_dir(directory)
@@ -262,8 +262,8 @@ def clean(
 
 
 def _measure(directory: Path) -> Usage:
-    from frogzmq.remote.worker.usage import Usage
-    from frogzmq.store.disk import Store
+    from frogzmq.fabric.store.disk import Store
+    from frogzmq.fleet.remote.worker.usage import Usage
 
     with Store.of_peer(directory) as store:
         return Usage.measure(worker_dir(state_dir(directory)), store)
@@ -291,7 +291,7 @@ def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerS
 
 def serve_under_service_manager(directory: Path) -> None:
     """Run the worker beside a peer that a service manager restarts."""
-    from frogzmq.remote.worker.main import WorkerProcess
+    from frogzmq.fleet.remote.worker.main import WorkerProcess
 
     with exclusive(state_dir(directory)), RemoteCalls(directory, persistent=True) as calls:
         WorkerProcess(calls, dict(environment()), starts_peer=False).run()

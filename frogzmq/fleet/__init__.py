@@ -1,11 +1,6 @@
-"""``frogzmq add`` and ``frogzmq upgrade``, which install this machine's build on others over SSH.
+"""Starts programs on machines, and keeps frogzmq installed there. Nothing here imports PyTorch.
 
-This machine packs a ``bundle``, sends it through ``ssh``, and coordinates the ``rollout``. On the other one,
-``bootstrap`` stages an ``installation``, and an ``agent`` switches the ``daemons`` to it. Both ends run the
-same build, so their messages need no version.
-
-``bootstrap``, ``bundle``, ``installation`` and ``login_shell`` run before any dependency is installed, and
-must import none.
+``local`` starts, watches and restarts one machine's ranks (``frogzmq run``). ``remote`` runs jobs on other
+machines (``frogzmq run --on``): the launcher, the workers, their queue, and a job's files and packages.
+``install`` adds and upgrades machines over SSH, and writes their systemd units.
 """
-
-UPGRADE_TIMEOUT_S = 86400  # how long an upgrade waits for running jobs

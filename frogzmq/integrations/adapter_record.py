@@ -16,8 +16,8 @@ from typing import Any
 from blake3 import blake3
 from torch import nn
 
+from frogzmq.base.files import read_json, write_atomic
 from frogzmq.errors import ConfigError
-from frogzmq.files import read_json, write_atomic
 
 logger = logging.getLogger(__name__)
 

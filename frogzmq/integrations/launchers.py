@@ -14,10 +14,10 @@ import torch
 import torch.distributed as dist
 
 from frogzmq.backend import lone_ranks
-from frogzmq.config import GPU_INDICES_VARIABLE, auxiliary_environment, mutable_environment
+from frogzmq.backend.tensors.accelerator import unmasked_index
 from frogzmq.errors import ConfigError
-from frogzmq.runtime.schedulers import slurm_task
-from frogzmq.tensors.accelerator import unmasked_index
+from frogzmq.fabric.config import GPU_INDICES_VARIABLE, auxiliary_environment, mutable_environment
+from frogzmq.fabric.runtime.schedulers import slurm_task
 
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 DEVICE_COUNT_TIMEOUT_S = 120.0

@@ -10,11 +10,11 @@ from typing import Any
 
 from torch import nn
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
+from frogzmq.base.logs import log_routine
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import LoaderParts
 from frogzmq.integrations.run_directory import ProgramRun
-from frogzmq.logs import log_routine
 from frogzmq.team.data.batching import has_batch_norm
 from frogzmq.team.division import Division
 from frogzmq.team.team import OuterExchange, Team

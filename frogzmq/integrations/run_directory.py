@@ -11,14 +11,16 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from frogzmq.client import recipes
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
+from frogzmq.base.logs import log_routine
+from frogzmq.base.platform.files import remove, remove_tree
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.fabric.client import recipes
+from frogzmq.fabric.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE, environment, path_for_user
+from frogzmq.fabric.store.checkpoint_owner import claim_for_sweep_line
+from frogzmq.fabric.store.checkpoints import CHECKPOINT_DIRECTORY, DISK_TIMEOUT_S, CheckpointFiles
+from frogzmq.fabric.wire import limits
 from frogzmq.integrations.saved_runs import read_run
-from frogzmq.logs import log_routine
-from frogzmq.platform.files import remove, remove_tree
-from frogzmq.store.checkpoint_owner import claim_for_sweep_line
-from frogzmq.store.checkpoints import CHECKPOINT_DIRECTORY, DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.slurm import next_slurm_name, spans_array
 from frogzmq.team.launch.training import current_launch
@@ -28,8 +30,6 @@ from frogzmq.team.state.checkpoint.decision import Action, Decision, Default, Re
 from frogzmq.team.state.checkpoint.resume import WITHOUT_CHECKPOINT
 from frogzmq.team.state.checkpoint.stops import lift_stop
 from frogzmq.team.team import Team
-from frogzmq.text import list_some
-from frogzmq.wire import limits
 
 logger = logging.getLogger(__name__)
 

@@ -8,14 +8,14 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.config import RESTARTED_VARIABLE, TRAINER_MARKER_PREFIX, WORKER_JOB_VARIABLE, environment
 from frogzmq.errors import ConfigError
-from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.config import RESTARTED_VARIABLE, TRAINER_MARKER_PREFIX, WORKER_JOB_VARIABLE, environment
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.wire.runs import CheckpointRecord, RunChoice
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
 from frogzmq.team.state.checkpoint.resume import read_saved_run
-from frogzmq.wire.runs import CheckpointRecord, RunChoice
 
 _DATE_OR_TIME = re.compile(r"\d\d([-_:.]?\d\d){2}")
 _COMMAND_DIRECTORY = re.compile(r"team_[0-9a-f]{12}")  # in `lightning_logs`

@@ -13,7 +13,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, ClassVar
 
-from frogzmq.config import environment
+from frogzmq.fabric.config import environment
 from frogzmq.integrations.attributes import replaced
 from frogzmq.team.team import Team
 

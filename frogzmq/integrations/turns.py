@@ -18,11 +18,11 @@ from typing import Any
 import torch.distributed as dist
 from filelock import FileLock, Timeout
 
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.config import TURN_VARIABLE, WORKER_JOB_VARIABLE, environment, mutable_environment
+from frogzmq.base.logs import log_routine
 from frogzmq.errors import DeadlineExceeded
-from frogzmq.logs import log_routine
-from frogzmq.runtime import directories
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.config import TURN_VARIABLE, WORKER_JOB_VARIABLE, environment, mutable_environment
+from frogzmq.fabric.runtime import directories
 from frogzmq.team.schedule import name_of
 
 logger = logging.getLogger(__name__)

@@ -9,11 +9,17 @@ from typing import TypeAlias
 
 import torch
 
-from frogzmq.config import MAX_MEMORY_VARIABLE, MEMORY_SHARE_VARIABLE, as_bytes, as_fraction, environment
+from frogzmq.backend.tensors.accelerator import accelerator_of, unmasked_index
+from frogzmq.base.platform.shared_memory import available_memory
 from frogzmq.errors import ConfigError
-from frogzmq.platform.shared_memory import available_memory
+from frogzmq.fabric.config import (
+    MAX_MEMORY_VARIABLE,
+    MEMORY_SHARE_VARIABLE,
+    as_bytes,
+    as_fraction,
+    environment,
+)
 from frogzmq.streaming.placement import Budgets
-from frogzmq.tensors.accelerator import accelerator_of, unmasked_index
 
 # Fractions of the free memory. The rest is left for activations, the adapter and the optimizer. A model that
 # has to be streamed is large, so it needs more for those, and gains little from each resident block.

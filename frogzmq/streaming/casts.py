@@ -13,9 +13,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from frogzmq.base.text import format_bytes
 from frogzmq.streaming.placement import Placement
 from frogzmq.streaming.tensor import StreamedTensor
-from frogzmq.text import format_bytes
 
 
 class CastWatcher:

@@ -16,8 +16,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
-from frogzmq.platform import files
 from frogzmq.streaming.buffers import new_buffer
 from frogzmq.streaming.files import Region, WeightFile
 

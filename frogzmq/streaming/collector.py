@@ -12,7 +12,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from frogzmq.platform.processes import trim_heap
+from frogzmq.backend.tensors.conversion import host_copy, is_plain
+from frogzmq.backend.tensors.digests import tensor_digest
+from frogzmq.base.platform.processes import trim_heap
 from frogzmq.streaming.blocks import find_callers
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.files import OffloadFile, Region
@@ -21,8 +23,6 @@ from frogzmq.streaming.placement import Placement, Tier
 from frogzmq.streaming.prefetch import Block, Weight
 from frogzmq.streaming.stream import WeightStream
 from frogzmq.streaming.tensor import Recipe, StreamedTensor
-from frogzmq.tensors.conversion import host_copy, is_plain
-from frogzmq.tensors.digests import tensor_digest
 
 _STREAMABLE_MARK = "_frogzmq_streamable"
 

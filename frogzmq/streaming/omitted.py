@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.tensor import StreamedTensor, digest_of
-from frogzmq.text import list_some
 
 __all__ = ["omit_streamed", "omitting_streamed", "restore_streamed"]
 

@@ -9,7 +9,7 @@ from typing import Any, NoReturn, cast
 import torch
 from torch import Tensor, nn
 
-from frogzmq.compat import Self
+from frogzmq.base.compat import Self
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.refusals import write_error
 from frogzmq.streaming.tensor import Recipe, StreamedTensor

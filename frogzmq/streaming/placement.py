@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from frogzmq.text import format_bytes
+from frogzmq.base.text import format_bytes
 
 DEVICE_BUFFER_BLOCKS = 2  # the block that is being computed, and the next one
 RAM_BUFFER_BLOCKS = 4  # on the way to an accelerator: read from disk, and staged in pinned memory

@@ -12,13 +12,13 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from frogzmq.platform import forks
+from frogzmq.backend.tensors.accelerator import accelerator_of
+from frogzmq.backend.tensors.staging import DeviceTransfer
+from frogzmq.base.platform import forks
 from frogzmq.streaming.background import BackgroundThread
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.files import Region
 from frogzmq.streaming.placement import DEVICE_BUFFER_BLOCKS, Tier
-from frogzmq.tensors.accelerator import accelerator_of
-from frogzmq.tensors.staging import DeviceTransfer
 
 
 @dataclass(eq=False)

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.backend.errors import untraced
+from frogzmq.backend.tensors.accelerator import accelerator_of
+from frogzmq.base.platform import forks
 from frogzmq.errors import DeadlineExceeded
-from frogzmq.platform import forks
 from frogzmq.streaming.buffers import HeapTrimmer
 from frogzmq.streaming.files import Region
 from frogzmq.streaming.prefetch import Block, Prefetcher, Values, Weight
 from frogzmq.streaming.waits import WaitMeter
-from frogzmq.tensors.accelerator import accelerator_of
 
 logger = logging.getLogger(__name__)
 

@@ -18,12 +18,12 @@ from torch.overrides import enable_reentrant_dispatch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from frogzmq.backend.errors import untraced
-from frogzmq.compat import Self
+from frogzmq.backend.tensors.digests import tensor_digest
+from frogzmq.base.compat import Self
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.prefetch import Weight
 from frogzmq.streaming.refusals import SAVE_ADVICE, address_error, write_error
 from frogzmq.streaming.stream import WeightStream
-from frogzmq.tensors.digests import tensor_digest
 
 aten = torch.ops.aten
 

@@ -7,16 +7,22 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from frogzmq.client.calls import Handler
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.script import describe_difference, main_script_digest
 from frogzmq.errors import GroupBroken
+from frogzmq.fabric.client.calls import Handler
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.script import describe_difference, main_script_digest
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.messages.heartbeats import (
+    Heartbeat,
+    HeartbeatReceived,
+    SendHeartbeat,
+    Startup,
+    StopRequest,
+)
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import Effect, Event, MemberInfo
 from frogzmq.team.protocol.machine import MemberMachine
 from frogzmq.team.session import TeamSession, service_of
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, SendHeartbeat, Startup, StopRequest
 
 
 class MachineDriver:

@@ -12,17 +12,17 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from frogzmq.client.group import GroupHandle
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import ConfigError, Mismatch
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.wire.limits import JSON_BYTES
+from frogzmq.fabric.wire.team import EvaluationReport, MetricTotals
 from frogzmq.team import schedule
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.metrics import as_weight, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
 from frogzmq.team.totals import add_totals, reduce_totals
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.limits import JSON_BYTES
-from frogzmq.wire.team import EvaluationReport, MetricTotals
 
 logger = logging.getLogger(__name__)
 

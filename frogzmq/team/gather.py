@@ -7,11 +7,11 @@ from typing import TypeVar
 import numpy as np
 from pydantic import ValidationError
 
-from frogzmq.client.group import GroupHandle
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import WireError
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.limits import JSON_BYTES
-from frogzmq.wire.messages.base import WireModel
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.wire.limits import JSON_BYTES
+from frogzmq.fabric.wire.messages.base import WireModel
 
 Report = TypeVar("Report", bound=WireModel)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.team.protocol.events import MemberInfo
-from frogzmq.types import PeerId
 
 FILE_NAME = "other-leader"
 

@@ -17,7 +17,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from frogzmq.backend.tensors.accelerator import describe_devices
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.messages.heartbeats import StopRequest
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fabric.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import out_of_memory, schedule
 from frogzmq.team.accumulation import Accumulator
@@ -42,11 +47,6 @@ from frogzmq.team.signals import SignalGuard
 from frogzmq.team.state.checkpoint.finishing import has_uncaught_exception
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.totals import reduce_totals
-from frogzmq.tensors.accelerator import describe_devices
-from frogzmq.text import list_some
-from frogzmq.wire.messages.heartbeats import StopRequest
-from frogzmq.wire.runs import RunChoice
-from frogzmq.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
 
 NOT_JOINED = "This process has not joined the team yet. Use this inside or after the `team.batches()` loop."
 LOGGED_INDICES = 32

@@ -11,10 +11,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.client.progress import progress
+from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.wire.messages.heartbeats import Batching, LoadingSamples, StopRequest, TeamPhase
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.team import schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.driver import MachineDriver
@@ -37,9 +40,6 @@ from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, find_st
 from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
-from frogzmq.tensors.handoff import Handoff
-from frogzmq.wire.messages.heartbeats import Batching, LoadingSamples, StopRequest, TeamPhase
-from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 
 ExchangeFunction = Callable[[View, GroupHandle], Content | events.SamplesAdded | None]
 """Computes a result together with the members of a view, or returns None to leave the view."""

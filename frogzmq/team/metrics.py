@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from pydantic import ValidationError
 
-from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS_BYTES
+from frogzmq.fabric.wire.metrics import LOSS, MAX_METRICS
+from frogzmq.fabric.wire.team import LoggedMetrics, MetricTotal, MetricTotals
 from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.team.totals import mean_of, reduce_totals
-from frogzmq.wire.limits import METRIC_NAME_CHARS, TEAM_METRICS_BYTES
-from frogzmq.wire.metrics import LOSS, MAX_METRICS
-from frogzmq.wire.team import LoggedMetrics, MetricTotal, MetricTotals
 
 logger = logging.getLogger(__name__)
 

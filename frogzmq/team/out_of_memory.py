@@ -9,7 +9,7 @@ from types import TracebackType
 
 import torch
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.team.division import Division
 
 logger = logging.getLogger(__name__)

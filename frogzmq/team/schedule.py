@@ -9,8 +9,8 @@ from typing import NamedTuple, TypeAlias
 
 from blake3 import blake3
 
-from frogzmq.wire.limits import TEAM_VIEWS
-from frogzmq.wire.team import UNBOUNDED_END, Position
+from frogzmq.fabric.wire.limits import TEAM_VIEWS
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 
 Spans: TypeAlias = list[tuple[int, int]]
 """Half-open ``(start, stop)`` ranges of positions in an epoch's sample order, ascending."""

@@ -9,26 +9,26 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import Any
 
-from frogzmq.client.calls import Handler, RemoteCalls
-from frogzmq.client.client import Client
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import PendingReply
-from frogzmq.client.jobs import derive_job_name, qualify_job_name
-from frogzmq.client.lifecycle import summarize_error
-from frogzmq.client.progress import progress
-from frogzmq.client.store import StoreClient
-from frogzmq.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.base.logs import log_routine
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost, ServiceUnavailable
-from frogzmq.logs import log_routine
+from frogzmq.fabric.client.calls import Handler, RemoteCalls
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.handles import PendingReply
+from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
+from frogzmq.fabric.client.lifecycle import summarize_error
+from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.client.store import StoreClient
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.fabric.wire.limits import TEAM_MEMBERS
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import JoinGroup
+from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
+from frogzmq.fabric.wire.messages.jobs import JobJoin
+from frogzmq.fabric.wire.messages.pairing import AdmitMachines, Enroll
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.requirements import AnnouncedMachines
-from frogzmq.wire.limits import TEAM_MEMBERS
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import JoinGroup
-from frogzmq.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
-from frogzmq.wire.messages.jobs import JobJoin
-from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
 
 logger = logging.getLogger(__name__)
 

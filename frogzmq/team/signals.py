@@ -9,7 +9,7 @@ import time
 from types import FrameType
 from typing import Any
 
-from frogzmq.platform import signals
+from frogzmq.base.platform import signals
 from frogzmq.team.member import TeamMember
 
 DEFERRAL_S = 20.0  # how long a signal waits for the current step to be applied

@@ -14,11 +14,13 @@ from torch import Tensor, nn
 
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.backend import lone_ranks
-from frogzmq.client.jobs import derive_job_name, qualify_job_name
-from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
+from frogzmq.fabric.config import as_range, environment
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.wire.messages.heartbeats import StopRequest
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.hooks import QuantizedState, Report
-from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.streaming.collector import is_streamable
 from frogzmq.team.batches import Batches
 from frogzmq.team.context import current_context
@@ -40,8 +42,6 @@ from frogzmq.team.state.best import BestWeights
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.decision import Default
 from frogzmq.team.state.shared import SharedState
-from frogzmq.wire.messages.heartbeats import StopRequest
-from frogzmq.wire.team import UNBOUNDED_END, Position
 
 # The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
 _iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()

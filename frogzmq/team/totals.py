@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from frogzmq.wire.team import MetricTotal, MetricTotals, Reduction
+from frogzmq.fabric.wire.team import MetricTotal, MetricTotals, Reduction
 
 
 def mean_of(mean: float, weight: float) -> MetricTotal:

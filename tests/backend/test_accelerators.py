@@ -26,10 +26,10 @@ import frogzmq
 from frogzmq import hooks
 from frogzmq.algorithms import quantize
 from frogzmq.backend.buffers import output_buffers
+from frogzmq.backend.tensors import staging
+from frogzmq.backend.tensors.accelerator import accelerator_of
+from frogzmq.backend.tensors.conversion import read_bytes
 from frogzmq.diloco import DiLoCo
-from frogzmq.tensors import staging
-from frogzmq.tensors.accelerator import accelerator_of
-from frogzmq.tensors.conversion import read_bytes
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, device.required]
 CPU = torch.device("cpu")

@@ -12,8 +12,8 @@ from support.pool import Pool
 
 import frogzmq
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.client import Client
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

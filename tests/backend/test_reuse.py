@@ -14,7 +14,7 @@ from support.ranks import run_ranks
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from frogzmq.memory.block_cache import default_limit
+from frogzmq.fabric.memory.block_cache import default_limit
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 MIB = 1 << 20
@@ -110,7 +110,7 @@ def broadcast_on_device(rank, runtime_dir, url):
 
 
 WITHHOLD_HASHES = """
-from frogzmq.core.collectives.hashes import ContributionHashes
+from frogzmq.fabric.core.collectives.hashes import ContributionHashes
 ContributionHashes.held_for = lambda *_: None
 """
 

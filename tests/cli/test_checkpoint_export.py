@@ -25,10 +25,10 @@ import frogzmq
 from frogzmq.cli.checkpoint import export as checkpoint_export
 from frogzmq.cli.main import app
 from frogzmq.diloco import DiLoCo
-from frogzmq.store.disk import Store
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.context import use_context
 from frogzmq.team.state.content import Content
-from frogzmq.wire.team import Position, Setup
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None; from frogzmq.cli.main import app; app()"
@@ -45,7 +45,7 @@ def _on_the_trainer(
     peers: list[PeerProcess], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Iterator[None]:
     monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(peers[1].runtime_dir))
-    monkeypatch.setattr("frogzmq.client.snapshot.DISCOVERY_S", 0.0)
+    monkeypatch.setattr("frogzmq.fabric.client.snapshot.DISCOVERY_S", 0.0)
     monkeypatch.chdir(tmp_path)
     with use_context(SHORT_DISCOVERY):
         yield

@@ -20,15 +20,15 @@ from support.peek_samples import full_snapshot
 from support.waiting import DEADLINE_S
 
 import frogzmq
+from frogzmq.base.platform import PORTABLE, local_socket, polling
 from frogzmq.cli import pairing
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
-from frogzmq.platform import PORTABLE, local_socket, polling
-from frogzmq.wire import local, messages
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.monitoring import Peek, PeekReply
-from frogzmq.wire.messages.session import Error, LocalHello, LocalWelcome, Stop
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fabric.config import SOCKET_NAME
+from frogzmq.fabric.wire import local, messages
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.fabric.wire.messages.session import Error, LocalHello, LocalWelcome, Stop
 
 ROOT = Path(__file__).parents[2]
 NO_REPORTS = {
@@ -150,7 +150,7 @@ def test_missing_peer_error_names_the_directory_and_the_fix(directory: Path) -> 
 
 @pytest.mark.integration
 def test_stale_socket_is_reported_as_no_peer(directory: Path) -> None:
-    code = "import sys, pathlib, frogzmq.platform.local_socket as s; s.listen(pathlib.Path(sys.argv[1]))"
+    code = "import sys, pathlib, frogzmq.base.platform.local_socket as s; s.listen(pathlib.Path(sys.argv[1]))"
     subprocess.run([sys.executable, "-c", code, directory / SOCKET_NAME], check=True, timeout=60)
     assert (directory / SOCKET_NAME).exists()
     with pytest.raises(PeerUnreachable, match="No peer is running"):
@@ -300,7 +300,7 @@ def test_cli_runs_as_a_module() -> None:
 @pytest.mark.integration
 def test_peer_commands_import_neither_torch_nor_zmq() -> None:
     code = (
-        "import sys, frogzmq.cli.main, frogzmq.cli.monitor.peek, frogzmq.client.peer_query;"
+        "import sys, frogzmq.cli.main, frogzmq.cli.monitor.peek, frogzmq.fabric.client.peer_query;"
         "print([m for m in ('torch', 'zmq', 'numpy', 'asyncio') if m in sys.modules])"
     )
     result = subprocess.run(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.peek_samples import full_snapshot, parsed_snapshot
 
-from frogzmq import files
+from frogzmq.base import files
 from frogzmq.cli.doctor import checks
 
 

@@ -10,10 +10,10 @@ import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet
 
+from frogzmq.base.compat import tomllib
+from frogzmq.base.platform import NAME, wsl
 from frogzmq.cli.doctor import system_checks
-from frogzmq.compat import tomllib
-from frogzmq.config import PeerConfig
-from frogzmq.platform import NAME, wsl
+from frogzmq.fabric.config import PeerConfig
 
 WSL2_KERNEL = "5.15.167.4-microsoft-standard-WSL2"
 

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 import frogzmq
 from frogzmq.cli.main import app
-from frogzmq.commands import console
-from frogzmq.local_launcher import launcher
+from frogzmq.fleet.commands import console
+from frogzmq.fleet.local import launcher
 
 COMMAND_GROUPS = ("bench", "campaign", "checkpoint", "lab", "model", "service")
 """Commands that have their own options or subcommands."""

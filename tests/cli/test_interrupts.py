@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from frogzmq.remote.launcher.session import interrupts
+from frogzmq.fleet.remote.launcher.session import interrupts
 
 
 def test_ctrl_c_stops_then_kills_then_ends_the_command(monkeypatch):

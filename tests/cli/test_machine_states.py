@@ -7,10 +7,10 @@ from support.peek_samples import parsed_snapshot
 from support.peernet import identity
 
 from frogzmq.cli import pairing
-from frogzmq.client.machines import list_machines
-from frogzmq.core.connections.contact import Contact, State
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.remote.launcher import connect
+from frogzmq.fabric.client.machines import list_machines
+from frogzmq.fabric.core.connections.contact import Contact, State
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fleet.remote.launcher import connect
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from pathlib import Path
 import zmq
 from support.commands import frogzmq
 
+from frogzmq.base.types import PeerId
 from frogzmq.cli.monitor.text import _shorten
-from frogzmq.core.names import announced_name, distinct_names
-from frogzmq.keys.keys import format_key, peer_id_of
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.types import PeerId
+from frogzmq.fabric.core.names import announced_name, distinct_names
+from frogzmq.fabric.keys.keys import format_key, peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 
 
 def add_known_hosts(directory: Path, *names: str) -> list[str]:

@@ -29,11 +29,11 @@ from support.waiting import wait_until
 
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
-from frogzmq.daemon.monitoring import event_log
-from frogzmq.daemon.monitoring.status import ComputeLoad
 from frogzmq.errors import WireError
-from frogzmq.wire import limits
-from frogzmq.wire.reports import LogEntry, MachineUpdate
+from frogzmq.fabric.daemon.monitoring import event_log
+from frogzmq.fabric.daemon.monitoring.status import ComputeLoad
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.reports import LogEntry, MachineUpdate
 
 BETA = "[red]<b>"  # a machine name that looks like Rich and HTML markup
 

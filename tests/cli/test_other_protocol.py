@@ -15,26 +15,26 @@ from support.workers import Cluster
 
 from frogzmq.cli import pairing
 from frogzmq.cli.doctor import checks
-from frogzmq.client.machines import NamedMachine
-from frogzmq.core.calls import CallRouter, ToProcess
-from frogzmq.core.connections.contact import other_protocol_text
-from frogzmq.core.connections.table import MISMATCH_RETENTION_S, PeerTable
-from frogzmq.core.events import LinkReceived, LinkUp, Received, Tick
-from frogzmq.core.jobs.participants import _describe_disconnected
-from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import ConfigError, from_code
-from frogzmq.keys.keys import load_or_create
-from frogzmq.keys.known_hosts import KnownHostsData
-from frogzmq.remote.launcher.history import History
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import explain_missing
-from frogzmq.remote.launcher.machines import Absence, Cause
-from frogzmq.remote.launcher.placement import Demand, place
-from frogzmq.remote.launcher.stopping import may_run_offline
-from frogzmq.wire.launch import JobState, WorkerStatus
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.calls import StartCall
-from frogzmq.wire.messages.connections import Hello, Welcome
+from frogzmq.fabric.client.machines import NamedMachine
+from frogzmq.fabric.core.calls import CallRouter, ToProcess
+from frogzmq.fabric.core.connections.contact import other_protocol_text
+from frogzmq.fabric.core.connections.table import MISMATCH_RETENTION_S, PeerTable
+from frogzmq.fabric.core.events import LinkReceived, LinkUp, Received, Tick
+from frogzmq.fabric.core.jobs.participants import _describe_disconnected
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.keys.known_hosts import KnownHostsData
+from frogzmq.fabric.wire.launch import JobState, WorkerStatus
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.calls import StartCall
+from frogzmq.fabric.wire.messages.connections import Hello, Welcome
+from frogzmq.fleet.remote.launcher.history import History
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import explain_missing
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause
+from frogzmq.fleet.remote.launcher.placement import Demand, place
+from frogzmq.fleet.remote.launcher.stopping import may_run_offline
 
 OLDER, NEWER = PROTOCOL - 1, PROTOCOL + 1
 ALICE, BOB = identity(1, "alice"), identity(2, "bob")
@@ -68,7 +68,7 @@ def start_peer(cluster, machine, protocol):
         config=f'bind = "127.0.0.1"\nport = {machine.port}',
         runtime_dir=machine.runtime_dir,
         ready=False,
-        before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {protocol}",
+        before=f"import frogzmq.fabric.wire.messages as m; m.PROTOCOL = {protocol}",
     )
 
 

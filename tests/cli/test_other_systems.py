@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from frogzmq import platform
+from frogzmq.base import platform
 from frogzmq.cli.main import app
-from frogzmq.client.client import Client
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.client import Client
 from frogzmq.workbench.lab import lab
 
 
@@ -35,7 +35,7 @@ def test_a_campaign_learns_that_the_lab_needs_linux(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("arguments", [("frogzmq", "peers"), ("frogzmq.daemon",)])
+@pytest.mark.parametrize("arguments", [("frogzmq", "peers"), ("frogzmq.fabric.daemon",)])
 def test_an_invalid_platform_is_a_one_line_error(arguments: tuple[str, ...], tmp_path: Path) -> None:
     env = {**os.environ, "FROGZMQ_PLATFORM": "beos", "FROGZMQ_RUNTIME_DIR": str(tmp_path)}
     result = subprocess.run(

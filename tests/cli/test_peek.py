@@ -14,7 +14,7 @@ from support.light import LightJob, LightRank
 from support.waiting import wait_until
 
 from frogzmq.cli.monitor.peek import LiveSnapshot
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.fabric.client.peer_query import PeerQuery
 
 pytestmark = pytest.mark.integration
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.client.snapshot import LocalMember
-from frogzmq.local_launcher.restarts import (
+from frogzmq.fabric.client.snapshot import LocalMember
+from frogzmq.fleet.local.restarts import (
     RESTART_DELAY_S,
     Announce,
     Exited,

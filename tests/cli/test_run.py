@@ -16,9 +16,9 @@ from support.leftovers import running_pids, wait_until_exited
 from support.ports import free_port
 from support.waiting import wait_until
 
-from frogzmq.client.script import command_digest
-from frogzmq.compat import module_command
-from frogzmq.local_launcher.processes import STOP_GRACE_S
+from frogzmq.base.compat import module_command
+from frogzmq.fabric.client.script import command_digest
+from frogzmq.fleet.local.processes import STOP_GRACE_S
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.linux]
 
@@ -221,7 +221,7 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.machine import MemberMachine, Rules
 from frogzmq.team.session import TeamSession
-from frogzmq.wire.team import Position, Setup
+from frogzmq.fabric.wire.team import Position, Setup
 scale = SCALE
 rules = Rules("team", lambda position: False, MachineRange())
 session = TeamSession("team")

@@ -14,7 +14,7 @@ import pytest
 from support.environments import build_wheel, write_files
 
 from frogzmq.errors import ConfigError
-from frogzmq.local_launcher.scripts import resolve_command
+from frogzmq.fleet.local.scripts import resolve_command
 
 MAIN = "import json, os, sys; print(json.dumps([sys.argv, sys.path, os.environ['PATH']])); return 3"
 

@@ -13,8 +13,8 @@ import pytest
 from support.fleet import ROOT
 from support.screens import Window, set_window_size
 
-from frogzmq.local_launcher import output
-from frogzmq.local_launcher.screen import HOLD_S, MAX_ROW_CHARS, RankScreen
+from frogzmq.fleet.local import output
+from frogzmq.fleet.local.screen import HOLD_S, MAX_ROW_CHARS, RankScreen
 
 # pause(NAME) returns when the test has created the file NAME.
 PRELUDE = """

@@ -11,10 +11,10 @@ from support.fake_members import FakeMember, connected_peers
 from support.fleet import ROOT, Fleet
 from support.waiting import wait_until
 
-from frogzmq.local_launcher import restarts
-from frogzmq.local_launcher.launcher import LaunchSpec, launch
-from frogzmq.local_launcher.queries import needs_other_machines
-from frogzmq.wire.messages.heartbeats import Status, TeamPhase
+from frogzmq.fabric.wire.messages.heartbeats import Status, TeamPhase
+from frogzmq.fleet.local import restarts
+from frogzmq.fleet.local.launcher import LaunchSpec, launch
+from frogzmq.fleet.local.queries import needs_other_machines
 
 pytestmark = pytest.mark.integration
 
@@ -24,8 +24,8 @@ SCRIPT = f"""
 import os, pathlib, subprocess, sys, time, types
 from support.fake_members import FakeMember
 from support.waiting import wait_until
-from frogzmq.platform import processes
-from frogzmq.wire.messages.heartbeats import Status, TeamPhase
+from frogzmq.base.platform import processes
+from frogzmq.fabric.wire.messages.heartbeats import Status, TeamPhase
 
 def join():
     member = FakeMember(types.SimpleNamespace(runtime_dir=None), "team mine")
@@ -127,7 +127,7 @@ def test_a_team_in_a_fixed_job_that_has_started_is_left_to_its_launcher(peers):
 import os, sys, types
 sys.path.append({os.fspath(ROOT / "tests")!r})
 from support.fake_members import FakeMember
-from frogzmq.local_launcher.queries import needs_other_machines
+from frogzmq.fleet.local.queries import needs_other_machines
 member = FakeMember(types.SimpleNamespace(runtime_dir=None), "mine")
 member.client.peek()
 assert needs_other_machines(None, lambda pid: pid == os.getpid())

@@ -13,8 +13,8 @@ from support.fleet import ROOT, Fleet
 from support.waiting import wait_until
 
 import frogzmq
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.commands import EXIT_INTERRUPTED
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fleet.commands import EXIT_INTERRUPTED
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
@@ -62,7 +62,7 @@ time.sleep(600)
 # This launcher would kill any other job's ranks after 0.2 s. It creates "detected" when it finds the Team.
 LAUNCHER = """
 from frogzmq.cli import main
-from frogzmq.local_launcher import processes, queries
+from frogzmq.fleet.local import processes, queries
 
 def note_members(ranks, pids, note=processes.RankProcesses.note_members):
     found = note(ranks, pids)

@@ -23,19 +23,19 @@ from support.fleet import ROOT
 from support.waiting import wait_until
 from typer.testing import CliRunner
 
+from frogzmq.base.compat import module_command
 from frogzmq.cli import worker as worker_commands
 from frogzmq.cli.main import app
-from frogzmq.client import Client
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.compat import module_command
-from frogzmq.config import locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable
-from frogzmq.fleet.systemd import systemctl
-from frogzmq.keys.keys import format_key, load_or_create
-from frogzmq.remote.worker.main import EXIT_TIMEOUT_S
-from frogzmq.wire.launch import JobState
-from frogzmq.wire.messages.jobs import JobJoin
-from frogzmq.wire.messages.session import LocalWelcome
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fabric.config import locate_runtime_dir, runtime_dir, state_dir
+from frogzmq.fabric.keys.keys import format_key, load_or_create
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.messages.jobs import JobJoin
+from frogzmq.fabric.wire.messages.session import LocalWelcome
+from frogzmq.fleet.install.systemd import systemctl
+from frogzmq.fleet.remote.worker.main import EXIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -92,7 +92,7 @@ class Login:
 
     def start_peer(self) -> subprocess.Popen[bytes]:
         """Start a persistent peer outside systemd, as ``frogzmq join`` does."""
-        command = [sys.executable, "-m", "frogzmq.daemon", "--config", os.fspath(self.settings)]
+        command = [sys.executable, "-m", "frogzmq.fabric.daemon", "--config", os.fspath(self.settings)]
         self.peers.append(subprocess.Popen(command))
         wait_until(self.peer)
         return self.peers[-1]

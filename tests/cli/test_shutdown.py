@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from support.virtual_workers import Clock, World
 
-from frogzmq.local_launcher import processes
-from frogzmq.platform.signals import KILL
+from frogzmq.base.platform.signals import KILL
+from frogzmq.fleet.local import processes
 
 
 def signals_after(events, monkeypatch, *, is_team=False):

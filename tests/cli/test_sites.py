@@ -6,7 +6,7 @@ from support.peek_samples import complete_snapshot, parsed_snapshot
 
 from frogzmq.cli.doctor import checks
 from frogzmq.cli.monitor.fabric import FabricState
-from frogzmq.wire.reports import MachineLoad
+from frogzmq.fabric.wire.reports import MachineLoad
 
 
 def findings(monkeypatch, neighbors, settings):

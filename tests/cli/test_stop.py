@@ -92,7 +92,7 @@ def test_member_whose_peer_exits_is_not_reported_as_having_left(peers, join) -> 
 
 
 def test_unknown_job_and_job_without_a_team(peers, join, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("frogzmq.client.snapshot.DISCOVERY_S", 0.0)
+    monkeypatch.setattr("frogzmq.fabric.client.snapshot.DISCOVERY_S", 0.0)
     assert "No job is running" in frogzmq(peers[0].runtime_dir, "stop", "train.py", code=2)
     join(peers[1])
     join(peers[2], "ddp.py", member=False)

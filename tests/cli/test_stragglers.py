@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.peek_samples import full_snapshot, parsed_snapshot
 
-from frogzmq.local_launcher.stragglers import Straggler, describe_stragglers, local_wait_shares
+from frogzmq.fleet.local.stragglers import Straggler, describe_stragglers, local_wait_shares
 
 
 @pytest.mark.parametrize(

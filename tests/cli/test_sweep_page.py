@@ -16,14 +16,14 @@ from support.screens import Terminal, browser_page, web_dashboard
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.config import state_dir
-from frogzmq.keys.keys import load_or_create
-from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord
-from frogzmq.remote.launcher.machines import Machine
-from frogzmq.runtime.control import NoPeerRunning
-from frogzmq.wire.launch import JobMetrics, JobState, JobStatus, SweepLine
-from frogzmq.wire.metrics import encode_value
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.runtime.control import NoPeerRunning
+from frogzmq.fabric.wire.launch import JobMetrics, JobState, JobStatus, SweepLine
+from frogzmq.fabric.wire.metrics import encode_value
+from frogzmq.fleet.remote.launcher.history import History, RunRecord, WorkerRecord
+from frogzmq.fleet.remote.launcher.machines import Machine
 
 pytestmark = pytest.mark.integration
 
@@ -144,7 +144,7 @@ def test_a_temporary_peer_is_not_used(tmp_path):
 # It reports as a Team does, without the seconds that importing torch takes.
 SCRIPT = """
 import os, pathlib, sys, time
-from frogzmq.client.progress import progress
+from frogzmq.fabric.client.progress import progress
 
 for step in (1, 2):
     while not pathlib.Path(os.environ["GATES"], f"step-{step}").exists():

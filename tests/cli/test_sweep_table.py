@@ -15,10 +15,10 @@ from frogzmq.cli.jobs.rows import job_row
 from frogzmq.cli.jobs.varied_arguments import varied_arguments
 from frogzmq.cli.monitor.sweeps import SweepFeed
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import list_sweeps
-from frogzmq.remote.launcher.sweeps import expand
-from frogzmq.wire.launch import BestModel, JobState, SweepLine, exit_text
+from frogzmq.fabric.wire.launch import BestModel, JobState, SweepLine, exit_text
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import list_sweeps
+from frogzmq.fleet.remote.launcher.sweeps import expand
 
 
 def sweep_of(*lines):

@@ -26,9 +26,9 @@ from support.screens import Terminal, browser_page, web_dashboard
 from support.waiting import wait_until
 
 from frogzmq.cli.monitor.feed import FabricFeed
-from frogzmq.client.progress import TrainingProgress
-from frogzmq.wire import limits
-from frogzmq.wire.messages.heartbeats import Performance, Progress, Status, TeamPhase
+from frogzmq.fabric.client.progress import TrainingProgress
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.heartbeats import Performance, Progress, Status, TeamPhase
 
 pytestmark = pytest.mark.integration
 
@@ -58,7 +58,7 @@ class Team(NamedTuple):
 def team(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
     """Two members at step 2,000. The second joined at step 1,500."""
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr("frogzmq.client.progress.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr("frogzmq.fabric.client.progress.time", SimpleNamespace(monotonic=lambda: clock.now))
     with Fleet(tmp_path) as fleet, ExitStack() as stack:
         monitor, *peers = connected_peers(fleet, "laptop", "alpha", "beta")
         members = [stack.enter_context(closing(FakeMember(peer, JOB))) for peer in peers]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from rich.console import Console
 from support.peek_samples import full_snapshot
 
+from frogzmq.base.text import format_duration
 from frogzmq.cli.monitor import details
-from frogzmq.text import format_duration
 
 
 def rendered(snapshot: dict[str, Any], width: int = 200) -> str:

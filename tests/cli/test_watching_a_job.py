@@ -31,7 +31,7 @@ from support.ports import free_port
 from support.screens import Terminal, browser_page, web_dashboard
 from support.waiting import wait_until
 
-from frogzmq.memory.arena import arena_directories, remove_stale_arena
+from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import load_layout
 from frogzmq.workbench.lab.run import common_environment

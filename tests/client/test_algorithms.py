@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from support.plans import descriptors
 from support.reference import results
 
-from frogzmq.client import intranode
-from frogzmq.client.intranode import make_algorithm, shard_kernel
-from frogzmq.core.plan import Machine, make_plan
-from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.fabric.client import intranode
+from frogzmq.fabric.client.intranode import make_algorithm, shard_kernel
+from frogzmq.fabric.core.plan import Machine, make_plan
 
 CHUNK = 256
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.memory.client import BlocksInUse, LeasedBlock, LeasePool
-from frogzmq.wire.messages.session import LeaseReply
+from frogzmq.fabric.memory.client import BlocksInUse, LeasedBlock, LeasePool
+from frogzmq.fabric.wire.messages.session import LeaseReply
 
 
 def pool_with_blocks(count: int) -> tuple[LeasePool, list[LeasedBlock]]:

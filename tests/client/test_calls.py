@@ -5,9 +5,9 @@ import threading
 import pytest
 from support.fleet import Fleet
 
-from frogzmq.client.calls import RemoteCalls
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, ServiceUnavailable, WireError
-from frogzmq.wire import limits
+from frogzmq.fabric.client.calls import RemoteCalls
+from frogzmq.fabric.wire import limits
 
 pytestmark = pytest.mark.integration
 

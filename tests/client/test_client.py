@@ -21,12 +21,8 @@ from support.local import connected_pair
 from support.ranks import ROOT, machine_dirs
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.client import Client, GroupHandle, segments
-from frogzmq.client.connection import PeerConnection
-from frogzmq.client.group import COPY_STEP_BYTES
-from frogzmq.client.options import Options, options_from
-from frogzmq.core.collectives.group import MAX_WINDOWS_AHEAD
-from frogzmq.core.settings import CoreSettings
+from frogzmq.base.platform import polling
+from frogzmq.base.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -36,13 +32,17 @@ from frogzmq.errors import (
     RankLost,
     StoreFull,
 )
-from frogzmq.platform import polling
-from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
-from frogzmq.wire import local as w
-from frogzmq.wire.limits import OPS_IN_FLIGHT
-from frogzmq.wire.messages.collectives import Consumed, Post, Ready
-from frogzmq.wire.messages.groups import Leave, LocalNote, LocalSites
-from frogzmq.wire.messages.session import LocalBye
+from frogzmq.fabric.client import Client, GroupHandle, segments
+from frogzmq.fabric.client.connection import PeerConnection
+from frogzmq.fabric.client.group import COPY_STEP_BYTES
+from frogzmq.fabric.client.options import Options, options_from
+from frogzmq.fabric.core.collectives.group import MAX_WINDOWS_AHEAD
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire import local as w
+from frogzmq.fabric.wire.limits import OPS_IN_FLIGHT
+from frogzmq.fabric.wire.messages.collectives import Consumed, Post, Ready
+from frogzmq.fabric.wire.messages.groups import Leave, LocalNote, LocalSites
+from frogzmq.fabric.wire.messages.session import LocalBye
 
 
 @pytest.fixture
@@ -375,7 +375,7 @@ def test_notes_from_the_peer_are_logged(
 def test_join_times_out_if_a_rank_is_missing(
     runtime_dir: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("frogzmq.client.client.JOIN_GRACE_S", 0.1)
+    monkeypatch.setattr("frogzmq.fabric.client.client.JOIN_GRACE_S", 0.1)
     client = Client(runtime_dir)
     with pytest.raises(DeadlineExceeded, match="Group 'test' did not form"):
         client.join(join_request(0, 2, timeout_s=0.2))
@@ -436,7 +436,7 @@ import os, sys, time
 sys.path.insert(0, os.environ["TESTS"])
 import numpy as np
 from support.fakepeer import join_request
-from frogzmq.client import Client
+from frogzmq.fabric.client import Client
 client = Client()
 group = client.join(join_request(0, 1))
 print("joined", flush=True)
@@ -501,7 +501,7 @@ child.wait()
     worker = """
 import os, sys, time
 sys.path.insert(0, os.environ["TESTS"])
-from frogzmq.client import Client
+from frogzmq.fabric.client import Client
 client = Client()
 print("up", flush=True)
 time.sleep(600)

@@ -13,12 +13,12 @@ from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.waiting import wait_until
 
-from frogzmq.client import Client
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import Mismatch, WireError
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import limits
-from frogzmq.wire.messages.base import INLINE
-from frogzmq.wire.messages.collectives import Post
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.base import INLINE
+from frogzmq.fabric.wire.messages.collectives import Post
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +36,7 @@ def peers(request: pytest.FixtureRequest, fleet: Fleet) -> list[Any]:
 
 def run_collectives(me: LightRank, count: int) -> list[str]:
     """Run each collective with even and uneven splits, and describe those that gave a wrong result."""
-    from frogzmq.types import Descriptor, OpKind, ReduceOp
+    from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 
     group = me.join(timeout_s=60)
     rank = me.rank

@@ -6,11 +6,11 @@ import threading
 
 import pytest
 
-from frogzmq.client import job_metrics
-from frogzmq.client import progress as progress_module
-from frogzmq.client.job_metrics import MetricsFile, read_metrics
-from frogzmq.config import WORKER_JOB_VARIABLE
-from frogzmq.wire import limits
+from frogzmq.fabric.client import job_metrics
+from frogzmq.fabric.client import progress as progress_module
+from frogzmq.fabric.client.job_metrics import MetricsFile, read_metrics
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE
+from frogzmq.fabric.wire import limits
 
 
 def train(file, steps, save=True):

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from frogzmq.client import lifecycle
+from frogzmq.fabric.client import lifecycle
 
 
 @pytest.mark.parametrize("config_path", ["~/peer.toml", "$HOME/peer.toml", "peer.toml", "{home}/peer.toml"])

@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.errors import StoreFull
-from frogzmq.memory.client import (
+from frogzmq.fabric.memory.client import (
     MAX_IDLE_BYTES,
     MAX_POWER_OF_TWO_BYTES,
     MIN_BLOCK_BYTES,
     LeasePool,
     block_size,
 )
-from frogzmq.wire.local import decode
-from frogzmq.wire.messages.session import Lease, LeaseReply, ReleaseLease
+from frogzmq.fabric.wire.local import decode
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, ReleaseLease
 
 
 class StubPeer:

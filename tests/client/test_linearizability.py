@@ -19,10 +19,10 @@ from support.waiting import DEADLINE_S, wait_until
 
 WORKER = """
 import json, os, random, sys, time
-from frogzmq.client import Client
+from frogzmq.fabric.client import Client
 from frogzmq.errors import FrogError
-from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOp
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 out, number = sys.argv[1], int(sys.argv[2])
 client, rng = Client(), random.Random(number)

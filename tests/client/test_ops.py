@@ -8,8 +8,8 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client.handles import OpHandle
-from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.client.handles import OpHandle
 
 SIZES = st.lists(st.integers(0, 7), min_size=1, max_size=5)
 

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from frogzmq.client import progress as module
-from frogzmq.client.progress import TrainingProgress
-from frogzmq.daemon.ranks.progress import RunProgress
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages.monitoring import ProgressReport
-from frogzmq.wire.metrics import Curve
+from frogzmq.fabric.client import progress as module
+from frogzmq.fabric.client.progress import TrainingProgress
+from frogzmq.fabric.daemon.ranks.progress import RunProgress
+from frogzmq.fabric.wire import limits, local
+from frogzmq.fabric.wire.messages.monitoring import ProgressReport
+from frogzmq.fabric.wire.metrics import Curve
 
 
 class RecordingClient:

@@ -7,7 +7,7 @@ import threading
 import pytest
 from support.waiting import DEADLINE_S
 
-from frogzmq.client.drainer import QueueDrainer
+from frogzmq.fabric.client.drainer import QueueDrainer
 
 
 def test_wakeup_during_a_failed_attempt_causes_a_retry() -> None:

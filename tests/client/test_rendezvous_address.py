@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from frogzmq.client import jobs
-from frogzmq.client.jobs import resolve_host, resolve_rendezvous_endpoints
 from frogzmq.errors import ConfigError, PeerUnreachable
+from frogzmq.fabric.client import jobs
+from frogzmq.fabric.client.jobs import resolve_host, resolve_rendezvous_endpoints
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ import torch
 from support.waiting import DEADLINE_S, HOUR_S
 
 import frogzmq
-from frogzmq.client import job_metrics, script_metrics
-from frogzmq.client.job_metrics import MetricsFile, read_metrics
-from frogzmq.client.progress import TrainingProgress
-from frogzmq.config import WORKER_JOB_VARIABLE
-from frogzmq.remote.launcher.elasticity import find_elastic_api
+from frogzmq.fabric.client import job_metrics, script_metrics
+from frogzmq.fabric.client.job_metrics import MetricsFile, read_metrics
+from frogzmq.fabric.client.progress import TrainingProgress
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE
+from frogzmq.fleet.remote.launcher.elasticity import find_elastic_api
 
 
 @pytest.fixture(autouse=True)

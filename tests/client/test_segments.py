@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client.segments import SEGMENT_BYTES, needs_segments, split_descriptor, split_sinks
+from frogzmq.base.types import Descriptor, OpKind, Order, ReduceOp, dtype_of
 from frogzmq.errors import WireError
-from frogzmq.types import Descriptor, OpKind, Order, ReduceOp, dtype_of
-from frogzmq.wire.descriptors import decode_descriptor
+from frogzmq.fabric.client.segments import SEGMENT_BYTES, needs_segments, split_descriptor, split_sinks
+from frogzmq.fabric.wire.descriptors import decode_descriptor
 
 MIB = 1 << 20
 LIMIT = SEGMENT_BYTES

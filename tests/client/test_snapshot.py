@@ -3,9 +3,9 @@
 import pytest
 from support.peek_samples import parsed_snapshot
 
-from frogzmq.client.snapshot import PeerSnapshot
 from frogzmq.errors import WireError
-from frogzmq.wire.messages.jobs import ParticipantState
+from frogzmq.fabric.client.snapshot import PeerSnapshot
+from frogzmq.fabric.wire.messages.jobs import ParticipantState
 
 
 def test_a_machine_with_the_same_name_has_no_local_members():

@@ -13,12 +13,12 @@ import pytest
 from support.fleet import Fleet, PeerProcess
 from support.waiting import wait_until
 
-from frogzmq.client.store import FetchCanceled, StoreClient
 from frogzmq.errors import ConfigError, ContentNotFound, DeadlineExceeded, StoreFull
-from frogzmq.store.checkout import checkout
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.wire.content import CUT_BYTES, ChunkRef, build_manifest
+from frogzmq.fabric.client.store import FetchCanceled, StoreClient
+from frogzmq.fabric.store.checkout import checkout
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire.content import CUT_BYTES, ChunkRef, build_manifest
 
 pytestmark = pytest.mark.integration
 

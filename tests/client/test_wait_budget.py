@@ -6,7 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client.intranode import BRIEF_WAIT_S, MAX_OPTIONAL_WAIT_S, OPTIONAL_WAIT_FRACTION, WaitBudget
+from frogzmq.fabric.client.intranode import (
+    BRIEF_WAIT_S,
+    MAX_OPTIONAL_WAIT_S,
+    OPTIONAL_WAIT_FRACTION,
+    WaitBudget,
+)
 
 SECONDS = st.floats(0, 1) | st.floats(0, 0.01)
 

@@ -10,9 +10,9 @@ from support.fabrics import Fabric, SimFabric, ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.reference import reference, results
 
-from frogzmq.core.plan import make_hosts
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 from frogzmq.errors import Mismatch, RankLost
-from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.fabric.core.plan import make_hosts
 
 FabricFactory = Callable[[list[int], Mode, Order], Fabric]
 PLACEMENTS = [[0, 0], [0, 1], [0, 0, 1, 1], [0, 1, 0, 2]]

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from frogzmq.core import calls
-from frogzmq.wire import limits
-from frogzmq.wire.messages.calls import CallRequest, FinishCall, IncomingCall, Serve, StartCall
+from frogzmq.fabric.core import calls
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.calls import CallRequest, FinishCall, IncomingCall, Serve, StartCall
 
 A, B = "a" * 16, "b" * 16
 CALLER, PROVIDER = 1, 2

@@ -11,38 +11,45 @@ from support import store_network
 from support.cluster_life import FORM_TIMEOUT_S, PairedCluster, formed
 from support.peernet import identity
 
-from frogzmq.client.store import _Search
-from frogzmq.core import events
-from frogzmq.core.collectives.group import Group
-from frogzmq.core.collectives.repair import BLACK_HOLE_GRACE_S, POINT_TO_POINT_SEQ
-from frogzmq.core.collectives.status import MAX_STRAGGLERS_SHOWN, waits_snapshot
-from frogzmq.core.collectives.stragglers import StragglerWait
-from frogzmq.core.connections import dialer
-from frogzmq.core.connections.authorization import Authorization, Grantor, Source
-from frogzmq.core.connections.contact import RELAY_SCHEME, Contact, State
-from frogzmq.core.connections.enrollment import Candidates
-from frogzmq.core.connections.routes import Route
-from frogzmq.core.effects import Dial, Send
-from frogzmq.core.gossip import anti_entropy, dissemination, failure_detector, members
-from frogzmq.core.gossip.members import ALIVE, DEAD, MONITOR_RINGS, NEIGHBORS_PER_SIDE, distance, positions
-from frogzmq.core.gossip.runtime import LAN
-from frogzmq.core.jobs.heartbeats import HeartbeatRelay
-from frogzmq.core.jobs.rendezvous import PUSH_FANOUT
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.plan.chunk_size import INTERNET_BPS, LAN_BPS
-from frogzmq.core.settings import MAX_REJECTED_PEERS, CoreSettings, Counters
-from frogzmq.core.store import availability
-from frogzmq.core.store.fetch import MAX_SOURCES, Fetch
-from frogzmq.core.store.fetcher import MAX_ASKED_NEIGHBORS
-from frogzmq.types import ConnId, Descriptor, OpKind, ReduceOp
-from frogzmq.wire import limits
-from frogzmq.wire.messages.connections import Welcome
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.heartbeats import Heartbeat, Status, TeamPhase
-from frogzmq.wire.messages.jobs import JobJoin, JobRecordMessage
-from frogzmq.wire.messages.membership import AskCards, News, Probe, ProbeFor, Share, TableId
-from frogzmq.wire.messages.pairing import HostRecord
-from frogzmq.wire.messages.store import Availability, ContentQuery, HoldingsRecord
+from frogzmq.base.types import ConnId, Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.client.store import _Search
+from frogzmq.fabric.core import events
+from frogzmq.fabric.core.collectives.group import Group
+from frogzmq.fabric.core.collectives.repair import BLACK_HOLE_GRACE_S, POINT_TO_POINT_SEQ
+from frogzmq.fabric.core.collectives.status import MAX_STRAGGLERS_SHOWN, waits_snapshot
+from frogzmq.fabric.core.collectives.stragglers import StragglerWait
+from frogzmq.fabric.core.connections import dialer
+from frogzmq.fabric.core.connections.authorization import Authorization, Grantor, Source
+from frogzmq.fabric.core.connections.contact import RELAY_SCHEME, Contact, State
+from frogzmq.fabric.core.connections.enrollment import Candidates
+from frogzmq.fabric.core.connections.routes import Route
+from frogzmq.fabric.core.effects import Dial, Send
+from frogzmq.fabric.core.gossip import anti_entropy, dissemination, failure_detector, members
+from frogzmq.fabric.core.gossip.members import (
+    ALIVE,
+    DEAD,
+    MONITOR_RINGS,
+    NEIGHBORS_PER_SIDE,
+    distance,
+    positions,
+)
+from frogzmq.fabric.core.gossip.runtime import LAN
+from frogzmq.fabric.core.jobs.heartbeats import HeartbeatRelay
+from frogzmq.fabric.core.jobs.rendezvous import PUSH_FANOUT
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.plan.chunk_size import INTERNET_BPS, LAN_BPS
+from frogzmq.fabric.core.settings import MAX_REJECTED_PEERS, CoreSettings, Counters
+from frogzmq.fabric.core.store import availability
+from frogzmq.fabric.core.store.fetch import MAX_SOURCES, Fetch
+from frogzmq.fabric.core.store.fetcher import MAX_ASKED_NEIGHBORS
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.connections import Welcome
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, Status, TeamPhase
+from frogzmq.fabric.wire.messages.jobs import JobJoin, JobRecordMessage
+from frogzmq.fabric.wire.messages.membership import AskCards, News, Probe, ProbeFor, Share, TableId
+from frogzmq.fabric.wire.messages.pairing import HostRecord
+from frogzmq.fabric.wire.messages.store import Availability, ContentQuery, HoldingsRecord
 
 ME = identity(0, "me")
 
@@ -369,7 +376,9 @@ def test_peer_keeps_the_heartbeats_of_a_bounded_number_of_members(count, monkeyp
 def test_peer_remembers_a_bounded_number_of_partners_of_a_member(count, monkeypatch):
     monkeypatch.setattr(limits, "TEAM_MEMBERS", 3)
     processes = [Mock(pid=pid, join=Mock(job="team")) for pid in range(count + 1)]
-    monkeypatch.setattr("frogzmq.core.jobs.heartbeats.team_members", lambda participants, job: processes)
+    monkeypatch.setattr(
+        "frogzmq.fabric.core.jobs.heartbeats.team_members", lambda participants, job: processes
+    )
     relay = HeartbeatRelay(Mock(eligible_records=lambda job: {}), Mock(), {}, lambda: ME)
     status = Status(TeamPhase.TRAINING, view="ab" * 8)
     first, *partners = processes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from frogzmq.core.connections.enrollment import RETRY_MAX_S, Candidates
+from frogzmq.fabric.core.connections.enrollment import RETRY_MAX_S, Candidates
 
 
 def test_an_address_is_asked_until_its_peer_is_connected_and_again_after_it_is_lost():

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from support.peernet import identity
 
-from frogzmq.core.effects import CloseGroup, Fail, Fault, NotifyJoined
-from frogzmq.core.events import (
+from frogzmq.base.types import ConnId, GroupId, PeerId
+from frogzmq.fabric.core.effects import CloseGroup, Fail, Fault, NotifyJoined
+from frogzmq.fabric.core.events import (
     JobClosed,
     JobRequestReceived,
     LinkDown,
@@ -19,13 +20,12 @@ from frogzmq.core.events import (
     Received,
     Tick,
 )
-from frogzmq.core.peer import ERROR_BACKOFF_S, PeerCore
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import ConnId, GroupId, PeerId
-from frogzmq.wire.messages.collectives import OpDescriptor
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.jobs import JobJoin
-from frogzmq.wire.messages.membership import Digests
+from frogzmq.fabric.core.peer import ERROR_BACKOFF_S, PeerCore
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.collectives import OpDescriptor
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.messages.jobs import JobJoin
+from frogzmq.fabric.wire.messages.membership import Digests
 
 
 @pytest.fixture

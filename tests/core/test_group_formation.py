@@ -6,16 +6,16 @@ import random
 
 from support.peernet import identity
 
-from frogzmq.core.collectives.forming import member_prefix_digests, shared_config
-from frogzmq.core.effects import Fail, NotifyJoined
-from frogzmq.core.events import LinkReceived, LinkUp, RankJoined, Received
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.plan import PLAN_VERSION
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import ConnId, PeerId
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.connections import Hello, Welcome
-from frogzmq.wire.messages.groups import GroupOptions, GroupReady, JoinGroup, Member
+from frogzmq.base.types import ConnId, PeerId
+from frogzmq.fabric.core.collectives.forming import member_prefix_digests, shared_config
+from frogzmq.fabric.core.effects import Fail, NotifyJoined
+from frogzmq.fabric.core.events import LinkReceived, LinkUp, RankJoined, Received
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.plan import PLAN_VERSION
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.connections import Hello, Welcome
+from frogzmq.fabric.wire.messages.groups import GroupOptions, GroupReady, JoinGroup, Member
 
 
 def two_machine_setup() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:

@@ -6,10 +6,10 @@ import math
 
 import pytest
 
-from frogzmq.core.effects import SendToProcess
-from frogzmq.core.jobs.kv_store import REPLY_GRACE_S, KeyValueStore
-from frogzmq.wire import limits
-from frogzmq.wire.messages.key_value import KeyValueCall
+from frogzmq.fabric.core.effects import SendToProcess
+from frogzmq.fabric.core.jobs.kv_store import REPLY_GRACE_S, KeyValueStore
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.key_value import KeyValueCall
 
 ME, OTHER = "a" * 16, "b" * 16
 

@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.group import Group
-from frogzmq.core.connections.flow_control import FlowControl
-from frogzmq.core.connections.sites import SiteFinder
-from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import (
+from frogzmq.base.types import Digest, GroupId, PeerId, Role
+from frogzmq.fabric.core.collectives.group import Group
+from frogzmq.fabric.core.connections.flow_control import FlowControl
+from frogzmq.fabric.core.connections.sites import SiteFinder
+from frogzmq.fabric.core.connections.table import PeerTable
+from frogzmq.fabric.core.effects import (
     CloseMessage,
     DeliverMessage,
     Effect,
@@ -27,7 +28,7 @@ from frogzmq.core.effects import (
     Send,
     SendChunk,
 )
-from frogzmq.core.events import (
+from frogzmq.fabric.core.events import (
     ANY_RANK,
     ChunkReceived,
     MessageCopied,
@@ -38,11 +39,10 @@ from frogzmq.core.events import (
     MessagesRead,
     ReceivePosted,
 )
-from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
-from frogzmq.core.messages.transfer import EAGER_BUFFER_BYTES, MAX_PAIR_EAGER_BYTES, eager_limit
-from frogzmq.core.settings import CoreSettings, Counters
-from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.frames import (
+from frogzmq.fabric.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
+from frogzmq.fabric.core.messages.transfer import EAGER_BUFFER_BYTES, MAX_PAIR_EAGER_BYTES, eager_limit
+from frogzmq.fabric.core.settings import CoreSettings, Counters
+from frogzmq.fabric.wire.frames import (
     ChunkHeader,
     decode_tag_and_dtype,
     dtype_hash,
@@ -50,9 +50,9 @@ from frogzmq.wire.frames import (
     message_seq,
     split_seq,
 )
-from frogzmq.wire.limits import DTYPE_CHARS, INLINE_BYTES
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupFailed, GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.limits import DTYPE_CHARS, INLINE_BYTES
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import GroupFailed, GroupOptions, JoinGroup, Member
 
 GID = GroupId(bytes(range(16)))
 CHUNK = 1000
@@ -351,7 +351,7 @@ def test_message_seq_round_trips_and_cannot_collide_with_collectives(rank: int, 
 
 
 def test_dtype_hashes_are_distinct_and_round_trip() -> None:
-    from frogzmq.types import DTYPES
+    from frogzmq.base.types import DTYPES
 
     assert len({dtype_hash(name) for name in DTYPES}) == len(DTYPES)
     assert max(map(len, DTYPES)) <= DTYPE_CHARS

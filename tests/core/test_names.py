@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.workbench.simulator.cluster import Cluster
 
 

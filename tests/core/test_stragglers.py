@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.stragglers import MAX_OPS_PER_STEP
-from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.core.collectives.stragglers import MAX_OPS_PER_STEP
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -7,11 +7,11 @@ import random
 import numpy as np
 import pytest
 
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.chunk_receiver import EncodedChunk
-from frogzmq.digests import NO_DIGEST, digest_chunk
+from frogzmq.base.digests import NO_DIGEST, digest_chunk
+from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp, Role
 from frogzmq.errors import IntegrityError, WireError
-from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp, Role
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.chunk_receiver import EncodedChunk
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 

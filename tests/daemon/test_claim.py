@@ -4,9 +4,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from frogzmq.daemon.claim import PeerClaim
-from frogzmq.platform import local_socket
-from frogzmq.platform.portable.local_socket import listen_as_beacon
+from frogzmq.base.platform import local_socket
+from frogzmq.base.platform.portable.local_socket import listen_as_beacon
+from frogzmq.fabric.daemon.claim import PeerClaim
 
 
 @pytest.mark.integration

@@ -14,22 +14,22 @@ import pytest
 from support.fleet import INTERNAL_ERROR_TEXT, Fleet, PeerProcess
 from support.local import Local
 
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.collectives import Result
-from frogzmq.wire.messages.groups import Failed, LocalJoined
-from frogzmq.wire.messages.session import Error, LeaseReply, LocalHello, LocalWelcome
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.wire import local as ranks
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.collectives import Result
+from frogzmq.fabric.wire.messages.groups import Failed, LocalJoined
+from frogzmq.fabric.wire.messages.session import Error, LeaseReply, LocalHello, LocalWelcome
 
 pytestmark = pytest.mark.integration
 
 BUGS = """
-from frogzmq.daemon.ranks import server
-from frogzmq.daemon.discovery import known_hosts
-from frogzmq.memory.op_buffers import DataPlane
-from frogzmq.core import peer
-from frogzmq.core.collectives.group import Group
-from frogzmq.core.events import RankPosted
+from frogzmq.fabric.daemon.ranks import server
+from frogzmq.fabric.daemon.discovery import known_hosts
+from frogzmq.fabric.memory.op_buffers import DataPlane
+from frogzmq.fabric.core import peer
+from frogzmq.fabric.core.collectives.group import Group
+from frogzmq.fabric.core.events import RankPosted
 
 def inject_bug(cls, name, triggers):
     real = getattr(cls, name)

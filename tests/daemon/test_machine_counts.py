@@ -13,19 +13,19 @@ import zmq
 from support.peernet import identity
 from zmq.utils import z85
 
-from frogzmq.daemon.bandwidth import meter, mtu, path_check
-from frogzmq.daemon.discovery.enrollment import Enrollment
-from frogzmq.daemon.monitoring import reporter
-from frogzmq.daemon.ranks.intranode import SharedBuffers
-from frogzmq.daemon.transport import aes_port, connect, enrollment_port, listener, relay
-from frogzmq.daemon.transport.network import PeerNetwork
-from frogzmq.keys.keys import derive_key_pair
-from frogzmq.memory import shared_buffer
-from frogzmq.platform.tcp import TcpInfo
-from frogzmq.wire import limits
-from frogzmq.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
-from frogzmq.wire.messages.connections import Filler, PathCheckRequest
-from frogzmq.wire.messages.pairing import Introduction
+from frogzmq.base.platform.tcp import TcpInfo
+from frogzmq.fabric.daemon.bandwidth import meter, mtu, path_check
+from frogzmq.fabric.daemon.discovery.enrollment import Enrollment
+from frogzmq.fabric.daemon.monitoring import reporter
+from frogzmq.fabric.daemon.ranks.intranode import SharedBuffers
+from frogzmq.fabric.daemon.transport import aes_port, connect, enrollment_port, listener, relay
+from frogzmq.fabric.daemon.transport.network import PeerNetwork
+from frogzmq.fabric.keys.keys import derive_key_pair
+from frogzmq.fabric.memory import shared_buffer
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
+from frogzmq.fabric.wire.messages.connections import Filler, PathCheckRequest
+from frogzmq.fabric.wire.messages.pairing import Introduction
 
 ME = "ab" * 8
 

@@ -13,16 +13,16 @@ from support.faulty_disk import FaultyDisk
 from support.peernet import identity
 from support.waiting import DEADLINE_S
 
-from frogzmq.core.events import StoreChunkRead, StoreChunkWritten
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.store.disk import StoreDisk
-from frogzmq.daemon.store.transfers import StoreTransfers
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_bytes
-from frogzmq.store.settings import StoreSettings
-from frogzmq.wire.content import ChunkRef
-from frogzmq.wire.messages.store import FetchContent
+from frogzmq.fabric.core.events import StoreChunkRead, StoreChunkWritten
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.store.disk import StoreDisk
+from frogzmq.fabric.daemon.store.transfers import StoreTransfers
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_bytes
+from frogzmq.fabric.store.settings import StoreSettings
+from frogzmq.fabric.wire.content import ChunkRef
+from frogzmq.fabric.wire.messages.store import FetchContent
 
 DATA = b"weights"
 DIGEST = ChunkRef.of(DATA).digest

@@ -14,7 +14,9 @@ from support.held_workers import HeldWorkers
 from support.waiting import DEADLINE_S
 from support.wire_samples import CHUNK
 
-from frogzmq.daemon.workers import (
+from frogzmq.base.platform import PORTABLE
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.daemon.workers import (
     FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
     MAX_OUTCOMES_PER_POLL,
     MAX_PENDING_CHUNK_BYTES,
@@ -23,8 +25,6 @@ from frogzmq.daemon.workers import (
     Outcome,
     WorkerThreads,
 )
-from frogzmq.platform import PORTABLE
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 
 def collect(workers: WorkerThreads, count: int) -> list[Outcome]:

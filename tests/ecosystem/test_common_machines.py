@@ -25,7 +25,7 @@ from support.members import Members
 from support.tiny_llama import make_byte_tokenizer
 from support.waiting import DEADLINE_S
 
-from frogzmq.remote.huggingface import prepare_cache
+from frogzmq.fleet.remote.huggingface import prepare_cache
 
 pytestmark = [
     pytest.mark.integration,

@@ -11,9 +11,9 @@ from support.members import Members, note
 from support.teams import ENDLESS, make_exchange, stop_once_joined
 
 from frogzmq import Checkpoint, ConfigError, Team
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
-from frogzmq.wire.team import Position
 
 pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
 transformers = pytest.importorskip("transformers")

@@ -12,8 +12,8 @@ from support.loops import Flags
 from support.members import note, wait_for_members
 from support.tiny_llama import make_trainer, outcome
 
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.config import LAUNCH_VARIABLE, RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.config import LAUNCH_VARIABLE, RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
 
 pytestmark = [
     pytest.mark.integration,

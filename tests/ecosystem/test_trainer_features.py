@@ -465,9 +465,9 @@ def test_a_member_saves_its_state_and_metrics(members, tmp_path):
 
 
 def apply_flags_to_a_prepared_trainer(directory):
+    from frogzmq.integrations.programs.hooks import Hooks
+    from frogzmq.integrations.programs.training_runs import prepare_training
     from frogzmq.integrations.transformers import prepare_trainer
-    from frogzmq.programs.hooks import Hooks
-    from frogzmq.programs.training_runs import prepare_training
 
     trainer = make_trainer(directory)
     prepare_trainer(trainer)
@@ -477,8 +477,8 @@ def apply_flags_to_a_prepared_trainer(directory):
 
 
 def train_with_flags(directory):
-    from frogzmq.programs.hooks import Hooks
-    from frogzmq.programs.training_runs import prepare_training
+    from frogzmq.integrations.programs.hooks import Hooks
+    from frogzmq.integrations.programs.training_runs import prepare_training
 
     trainer = make_trainer(directory, max_steps=1)
     prepare_training(Hooks("team", exchange="bf16", checkpoint_interval=600), trainer)

@@ -23,9 +23,9 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.quantize import BLOCK, decode, encode
 from frogzmq.algorithms.report import Report
 from frogzmq.errors import FrogError, RankLost
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.team import Position
 
 pytestmark = pytest.mark.torch
 BATCHES = 40

@@ -21,9 +21,9 @@ from torch.nn.utils import parameters_to_vector
 import frogzmq
 from frogzmq.algorithms.diloco.fragment import partition
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 from frogzmq.team import schedule
 from frogzmq.team.diloco import rules
-from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 
 pytestmark = pytest.mark.torch
 NUMEL = 1200

@@ -9,20 +9,20 @@ import time
 import pytest
 from support.commands import frogzmq
 
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
-from frogzmq.keys import enrollment_directory
-from frogzmq.keys.enrollment import _parse_hosts, enrollment_request
-from frogzmq.keys.enrollment_directory import EnrollmentDirectory
-from frogzmq.keys.invitations import (
+from frogzmq.fabric.keys import enrollment_directory
+from frogzmq.fabric.keys.enrollment import _parse_hosts, enrollment_request
+from frogzmq.fabric.keys.enrollment_directory import EnrollmentDirectory
+from frogzmq.fabric.keys.invitations import (
     Invitation,
     make_invitation,
     parse_invitation,
     read_invitation,
     write_invitation,
 )
-from frogzmq.keys.keys import load_or_create, make_token, write_token
-from frogzmq.platform import files
-from frogzmq.wire.limits import ENROLLMENT_ADDRESSES
+from frogzmq.fabric.keys.keys import load_or_create, make_token, write_token
+from frogzmq.fabric.wire.limits import ENROLLMENT_ADDRESSES
 
 VALID = make_invitation(4e9)
 HOSTS = {"FROGZMQ_ENROLL_HOSTS": "trainers"}

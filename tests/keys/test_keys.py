@@ -11,9 +11,9 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
+from frogzmq.base.platform.files import access_of
 from frogzmq.errors import ConfigError
-from frogzmq.keys.keys import KEY_FILE, KeyPair, is_key, load, load_or_create, peer_id_of
-from frogzmq.platform.files import access_of
+from frogzmq.fabric.keys.keys import KEY_FILE, KeyPair, is_key, load, load_or_create, peer_id_of
 
 
 def test_key_pair_is_created_once_and_then_loaded(tmp_path):

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 import zmq
 
-from frogzmq.config import state_dir
+from frogzmq.base.files import file_version
+from frogzmq.base.platform.files import access_of
 from frogzmq.errors import ConfigError
-from frogzmq.files import file_version
-from frogzmq.keys import known_hosts
-from frogzmq.keys.keys import format_key, peer_id_of, read_key
-from frogzmq.keys.known_hosts import KnownHosts, KnownHostsData
-from frogzmq.platform.files import access_of
+from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.keys import known_hosts
+from frogzmq.fabric.keys.keys import format_key, peer_id_of, read_key
+from frogzmq.fabric.keys.known_hosts import KnownHosts, KnownHostsData
 
 
 def new_key() -> str:

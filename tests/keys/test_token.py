@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from frogzmq.errors import ConfigError
-from frogzmq.keys.keys import Token, make_token, read_token, write_token
+from frogzmq.fabric.keys.keys import Token, make_token, read_token, write_token
 
 KEY = zmq.curve_keypair()[0].decode()
 ENDPOINTS = ["tcp://192.168.1.7:29650", "tcp://[fd00::7]:1", "tcp://attic.example.org:65535"]

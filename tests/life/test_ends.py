@@ -20,8 +20,8 @@ from support.light import ROOT, LightJob, LightRank, repeated
 from support.local import Local
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.client import Client
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -126,8 +126,8 @@ WORKER = """
 import os, sys, time
 import numpy as np
 from support.light import BARRIER
-from frogzmq.client import Client
-from frogzmq.wire.messages.groups import JoinGroup, GroupOptions, Member
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages.groups import JoinGroup, GroupOptions, Member
 rank, size, out = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 client = Client()
 members = []
@@ -223,7 +223,7 @@ def test_rank_interrupted_while_starting_its_peer_leaves_no_process(
     (runtime_dir,) = machines(1)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
     env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(runtime_dir)}
-    code = "import frogzmq.client as c; print('started', flush=True); c.Client(); import time; time.sleep(60)"
+    code = "import time, frogzmq.fabric.client as c; print('started', flush=True); c.Client(); time.sleep(60)"
     with subprocess.Popen(
         [sys.executable, "-c", code], env=env, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as rank:

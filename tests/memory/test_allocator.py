@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, rule
 
-from frogzmq.memory.allocator import PAGE_BYTES, SPLIT_FACTOR, Allocator, Extent, round_up
+from frogzmq.fabric.memory.allocator import PAGE_BYTES, SPLIT_FACTOR, Allocator, Extent, round_up
 
 SEGMENTS = (16 * PAGE_BYTES, 24 * PAGE_BYTES)
 LIMIT = 32 * PAGE_BYTES

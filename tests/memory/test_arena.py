@@ -11,12 +11,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from frogzmq.base.platform import PORTABLE, files, shared_memory
 from frogzmq.errors import DuplicateIdentity, PeerUnreachable, StoreFull, WireError
-from frogzmq.memory import arena as arena_module
-from frogzmq.memory.allocator import PAGE_BYTES, Extent
-from frogzmq.memory.arena import Arena, arena_directories, remove_stale_arena
-from frogzmq.memory.client import ArenaMap
-from frogzmq.platform import PORTABLE, files, shared_memory
+from frogzmq.fabric.memory import arena as arena_module
+from frogzmq.fabric.memory.allocator import PAGE_BYTES, Extent
+from frogzmq.fabric.memory.arena import Arena, arena_directories, remove_stale_arena
+from frogzmq.fabric.memory.client import ArenaMap
 
 MIB = 1 << 20
 
@@ -151,7 +151,7 @@ def test_files_are_private_and_removed_on_close(small: ArenaSetup) -> None:
 CRASH_SCRIPT = """
 import os, sys
 from pathlib import Path
-from frogzmq.memory.arena import Arena
+from frogzmq.fabric.memory.arena import Arena
 arena = Arena(Path(sys.argv[1]), fallback=Path(sys.argv[2]), warn=print)
 arena.lease("rank", 1 << 20)
 print(arena.paths[0], flush=True)

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from frogzmq.memory import block_cache
-from frogzmq.memory.block_cache import BlockCache, default_limit
-from frogzmq.wire.blocks import BLOCK_BYTES
+from frogzmq.fabric.memory import block_cache
+from frogzmq.fabric.memory.block_cache import BlockCache, default_limit
+from frogzmq.fabric.wire.blocks import BLOCK_BYTES
 
 MADV_PAGEOUT = 21  # Linux reclaims the pages as it would under pressure.
 
@@ -15,7 +15,7 @@ MADV_PAGEOUT = 21  # Linux reclaims the pages as it would under pressure.
 @pytest.fixture(autouse=True)
 def no_reclaim(monkeypatch):
     """Some kernels reclaim pages without any pressure, which would change the counts."""
-    monkeypatch.setattr("frogzmq.platform.memory.mark_reclaimable", lambda *_: True)
+    monkeypatch.setattr("frogzmq.base.platform.memory.mark_reclaimable", lambda *_: True)
 
 
 def fill(cache, gid, count):

@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from frogzmq.core.events import MessageKey
-from frogzmq.digests import digest_chunk
+from frogzmq.base.digests import digest_chunk
+from frogzmq.base.types import Digest, GroupId, Role
 from frogzmq.errors import StoreFull
-from frogzmq.memory.arena import Arena
-from frogzmq.memory.message_buffers import OWNER, MessageBuffers, key_of
-from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire.frames import ChunkHeader, encode_tag_and_dtype, message_seq
+from frogzmq.fabric.core.events import MessageKey
+from frogzmq.fabric.memory.arena import Arena
+from frogzmq.fabric.memory.message_buffers import OWNER, MessageBuffers, key_of
+from frogzmq.fabric.wire.frames import ChunkHeader, encode_tag_and_dtype, message_seq
 
 KEY = MessageKey(GroupId(bytes(16)), 3, 1, 7)
 CHUNK_BYTES = 64 << 10

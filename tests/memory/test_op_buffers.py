@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from frogzmq.core.plan import LocalPlan, Plan, make_hosts, make_plan
+from frogzmq.base.types import Descriptor, Digest, GroupId, Mode, OpKind, Order, PeerId, ReduceOp, Role
 from frogzmq.errors import StoreFull, WireError
-from frogzmq.memory import op_buffers
-from frogzmq.memory.arena import Arena
-from frogzmq.memory.op_buffers import DataPlane
-from frogzmq.types import Descriptor, Digest, GroupId, Mode, OpKind, Order, PeerId, ReduceOp, Role
-from frogzmq.wire.frames import ChunkHeader
+from frogzmq.fabric.core.plan import LocalPlan, Plan, make_hosts, make_plan
+from frogzmq.fabric.memory import op_buffers
+from frogzmq.fabric.memory.arena import Arena
+from frogzmq.fabric.memory.op_buffers import DataPlane
+from frogzmq.fabric.wire.frames import ChunkHeader
 
 GID = GroupId(b"g" * 16)
 OTHER_GID = GroupId(b"h" * 16)

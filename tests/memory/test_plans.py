@@ -9,12 +9,8 @@ import numpy as np
 import pytest
 from support.reference import from_values, reference, results
 
-from frogzmq.core.plan import LocalPlan, Plan, make_hosts, make_plan
-from frogzmq.digests import digest_chunk
-from frogzmq.memory.arena import Arena
-from frogzmq.memory.client import ArenaMap
-from frogzmq.memory.op_buffers import DataPlane
-from frogzmq.types import (
+from frogzmq.base.digests import digest_chunk
+from frogzmq.base.types import (
     REDUCING,
     ROOTED,
     SPLIT,
@@ -29,8 +25,12 @@ from frogzmq.types import (
     Role,
     dtype_of,
 )
-from frogzmq.wire.frames import ChunkHeader
-from frogzmq.wire.limits import INLINE_BYTES
+from frogzmq.fabric.core.plan import LocalPlan, Plan, make_hosts, make_plan
+from frogzmq.fabric.memory.arena import Arena
+from frogzmq.fabric.memory.client import ArenaMap
+from frogzmq.fabric.memory.op_buffers import DataPlane
+from frogzmq.fabric.wire.frames import ChunkHeader
+from frogzmq.fabric.wire.limits import INLINE_BYTES
 
 GID = GroupId(b"g" * 16)
 CHUNK = 4096

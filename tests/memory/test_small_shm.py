@@ -14,9 +14,9 @@ SCRIPT = """
 import sys
 from pathlib import Path
 import numpy as np
-from frogzmq.memory.arena import Arena
-from frogzmq.memory.client import ArenaMap
-from frogzmq.memory.arena import arena_directories
+from frogzmq.fabric.memory.arena import Arena
+from frogzmq.fabric.memory.client import ArenaMap
+from frogzmq.fabric.memory.arena import arena_directories
 
 shm, fallback, filled = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
 if filled:

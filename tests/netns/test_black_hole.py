@@ -16,8 +16,8 @@ from support.machines import check_all_reduce, start_peers
 from support.nets import Net, nets_unavailable_reason
 from support.tcp import needs_tcp_statistics
 
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import PeerUnreachable
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -85,7 +85,7 @@ def test_idle_connections_dropped_by_a_router_are_reopened(net: Net, tmp_path: P
     """The chunk connections are idle between tensors, while pings keep the control connection alive."""
     net.nft("r", "flush chain ip m f")
     with Fleet(tmp_path) as fleet:
-        short_idle_timeout = "\nimport frogzmq.daemon.bandwidth.mtu as mtu\nmtu.NAT_IDLE_S = 2.5"
+        short_idle_timeout = "\nimport frogzmq.fabric.daemon.bandwidth.mtu as mtu\nmtu.NAT_IDLE_S = 2.5"
         a, b = start_peers(fleet, net, {"a": "", "b": ""}, short_idle_timeout)
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [a, b])
         try:

@@ -16,9 +16,9 @@ from support.machines import check_all_reduce, start_peers
 from support.nets import Net, lan_of_three
 from support.waiting import wait_until
 
-from frogzmq.daemon.monitoring.subscriber import Subscriber
-from frogzmq.digests import digest_chunk
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.base.digests import digest_chunk
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.daemon.monitoring.subscriber import Subscriber
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -162,7 +162,7 @@ def test_message_with_too_many_frames_counts_as_one_invalid_message(net: Net, tm
 
 
 LOG_UNHASHED = """
-from frogzmq.daemon import chunk_receiver
+from frogzmq.fabric.daemon import chunk_receiver
 original = chunk_receiver.ChunkReceiver.on_encoded_chunk
 def on_encoded_chunk(self, peer, chunk):
     if not any(chunk.header.digest):

@@ -28,11 +28,11 @@ from support.machines import (
 from support.nets import Net, nets_unavailable_reason
 from support.waiting import wait_until
 
-from frogzmq.client.store import StoreClient
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import RankLost
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.client.store import StoreClient
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

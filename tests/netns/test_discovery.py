@@ -13,7 +13,7 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import start_peers
 from support.nets import Net, nets_unavailable_reason
 
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -58,7 +58,7 @@ def test_blocked_multicast_is_logged_and_a_saved_address_still_works(net: Net, t
     for name in "ab":  # Block both machines, or one could still receive a late announcement from the other.
         net.nft(name, "add table inet m; add chain inet m in { type filter hook input priority 0; }")
         net.nft(name, "add rule inet m in udp dport 5353 drop")
-    early_hint = "\nimport frogzmq.daemon.discovery.lan as lan\nlan.MULTICAST_HINT_AFTER_S = 1.0"
+    early_hint = "\nimport frogzmq.fabric.daemon.discovery.lan as lan\nlan.MULTICAST_HINT_AFTER_S = 1.0"
     with Fleet(tmp_path) as fleet:
         a, b = start_peers(fleet, net, {"a": "", "b": ""}, early_hint)
         pair([a, b])

@@ -15,7 +15,7 @@ from support.fleet import Fleet
 from support.machines import NO_SILENCE_TIMEOUT, check_all_reduce, start_peers
 from support.nets import Net, nets_unavailable_reason
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -46,7 +46,9 @@ def test_doctor_reports_routes_clock_skew_and_an_mtu_black_hole(net: Net, tmp_pa
     )
     skewed_clock += "time.time_ns = lambda: real_ns() - 93600 * 10**9"
     with Fleet(tmp_path) as fleet:
-        short_timeout = "\nfrom frogzmq.daemon.bandwidth import path_check\npath_check.CHECK_TIMEOUT_S = 3.0"
+        short_timeout = (
+            "\nfrom frogzmq.fabric.daemon.bandwidth import path_check\npath_check.CHECK_TIMEOUT_S = 3.0"
+        )
         a = start_peers(fleet, net, {"a": ""}, short_timeout)[0]
         b = start_peers(fleet, net, {"b": ""}, skewed_clock)[0]
         check_all_reduce([a, b], 100_000)

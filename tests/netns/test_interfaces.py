@@ -21,7 +21,7 @@ psutil.net_if_stats = net_if_stats
 
 RESTARTS = """
 import threading
-from frogzmq.daemon.discovery.lan import MdnsService, usable_addresses
+from frogzmq.fabric.daemon.discovery.lan import MdnsService, usable_addresses
 
 for _ in range(3):
     service = MdnsService("0" * 16, 0, print, usable_addresses())

@@ -14,8 +14,8 @@ from support.fleet import Fleet, PeerProcess
 from support.netns import Lan
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

@@ -17,8 +17,8 @@ from support.netns import Lan, netns_unavailable_reason
 from support.reference import reference
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages.groups import Failed
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.wire.messages.groups import Failed
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -181,9 +181,9 @@ def test_collectives_with_one_two_and_three_ranks_per_machine(
 
 UNKNOWN_PEER = """
 import sys, time, zmq
-from frogzmq.wire import frames
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.connections import Hello
+from frogzmq.fabric.wire import frames
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.connections import Hello
 address, port, local_port, pub, server_key = sys.argv[1:]
 identity = Identity(peer="00000000000000aa", instance="1-x", name="unknown", endpoints=[])
 context = zmq.Context()

@@ -18,7 +18,7 @@ from support.accounts import Account, account
 from support.netns import Lan, netns_unavailable_reason
 from support.waiting import wait_until
 
-from frogzmq.client.peer_query import PeerQuery
+from frogzmq.fabric.client.peer_query import PeerQuery
 from frogzmq.workbench.lab import namespaces
 
 pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
 # Joins one job per line of input. This avoids starting a launcher for most jobs.
 PARTICIPANT = """
 import sys
-from frogzmq.client import Client
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 for line in sys.stdin:
     job, size = line.split()

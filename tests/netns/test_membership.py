@@ -13,8 +13,8 @@ from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 from support.netns import Lan
 
-from frogzmq.keys.keys import format_key, load_or_create
-from frogzmq.types import Mode, Order
+from frogzmq.base.types import Mode, Order
+from frogzmq.fabric.keys.keys import format_key, load_or_create
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 

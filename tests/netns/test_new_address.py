@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 # Neither failure detection nor a regular redial can restore the links, so only the new address can.
 NO_TIMEOUTS = f"""
-import functools, frogzmq.daemon.build as build, frogzmq.core.gossip.failure_detector as detector
+import functools, frogzmq.fabric.daemon.build as build
+import frogzmq.fabric.core.gossip.failure_detector as detector
 build.CoreSettings = functools.partial(build.CoreSettings, redial_min_s={HOUR_S}, redial_max_s={HOUR_S})
 detector.FailureDetector._ack_timeout = lambda self, peer: {HOUR_S}
 """

@@ -18,7 +18,7 @@ from support.nets import Net, nets_unavailable_reason
 from support.reference import reference
 from support.waiting import wait_until
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = [pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(120)]
 

@@ -16,16 +16,16 @@ from support.nets import Net, lan_of_three
 from support.reference import reference
 from support.waiting import wait_until
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
 COUNT = 1_500_000
 LOG_WORK = """
 import logging, sys, threading
-import frogzmq.daemon.build, frogzmq.memory.message_buffers
-from frogzmq.daemon.transport.aes_chunks import TAG_BYTES
-from frogzmq.daemon.workers import OFFLOAD_THRESHOLD_BYTES
+import frogzmq.fabric.daemon.build, frogzmq.fabric.memory.message_buffers
+from frogzmq.fabric.daemon.transport.aes_chunks import TAG_BYTES
+from frogzmq.fabric.daemon.workers import OFFLOAD_THRESHOLD_BYTES
 
 def log_large_calls(name):
     for module in [module for key, module in sys.modules.items() if key.startswith("frogzmq")]:

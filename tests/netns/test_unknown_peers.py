@@ -17,7 +17,7 @@ from support.machines import SHORT_REACH_TIMEOUT, check_all_reduce, join_errors,
 from support.nets import Net, lan_of_three
 from support.waiting import DEADLINE_S
 
-from frogzmq.keys.keys import read_token
+from frogzmq.fabric.keys.keys import read_token
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -49,11 +49,11 @@ def test_wrong_key_is_reported_on_both_sides_and_does_not_affect_other_peers(
 
 ATTACK = """
 import os, pickle, socket, sys, time, zmq
-from frogzmq.keys.keys import read_token
-from frogzmq.wire import frames
-from frogzmq.wire.messages.pairing import TokenJoin
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.connections import Hello
+from frogzmq.fabric.keys.keys import read_token
+from frogzmq.fabric.wire import frames
+from frogzmq.fabric.wire.messages.pairing import TokenJoin
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.connections import Hello
 address, token, marker = sys.argv[1], read_token(sys.argv[2]), sys.argv[3]
 
 class TouchOnUnpickle:

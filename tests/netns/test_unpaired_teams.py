@@ -16,7 +16,7 @@ from support.fleet import ROOT
 from support.netns import Lan, netns_unavailable_reason
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.keys.invitations import make_invitation
+from frogzmq.fabric.keys.invitations import make_invitation
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns, pytest.mark.torch, pytest.mark.timeout(400)]
 

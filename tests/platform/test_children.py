@@ -15,8 +15,8 @@ from typing import TextIO
 import pytest
 from support.waiting import wait_until
 
-from frogzmq import platform
-from frogzmq.platform import children, processes, signals
+from frogzmq.base import platform
+from frogzmq.base.platform import children, processes, signals
 
 pytestmark = [pytest.mark.integration, pytest.mark.cold_start]
 
@@ -28,7 +28,7 @@ SLEEP = "import time; time.sleep(120)"
 # Prints its own pid, that of a child, and that of a detached child.
 FAMILY = f"""
 import os, subprocess, sys, time
-from frogzmq.platform import children, signals
+from frogzmq.base.platform import children, signals
 signals.accept_from_other_processes()
 quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
 command = [sys.executable, "-S", "-c", {SLEEP!r}]
@@ -44,7 +44,7 @@ except KeyboardInterrupt:
 
 @pytest.fixture(params=sorted(NAMES))
 def module_name(request: pytest.FixtureRequest) -> str:
-    return f"frogzmq.platform.{request.param}"
+    return f"frogzmq.base.platform.{request.param}"
 
 
 def wait_for_exit(pid: int) -> None:
@@ -136,7 +136,7 @@ def test_exit_watch_reports_an_exit_unless_it_was_stopped(
 def test_a_replaced_process_has_the_commands_output_and_exit_code() -> None:
     inner = "import os, sys; print(os.environ['WORD']); sys.exit(7)"
     code = (
-        "import os, sys; from frogzmq.platform import children; print('before'); "
+        "import os, sys; from frogzmq.base.platform import children; print('before'); "
         f"children.replace_process([sys.executable, '-c', {inner!r}], os.environ | dict(WORD='inner'))"
     )
     result = subprocess.run(
@@ -146,7 +146,7 @@ def test_a_replaced_process_has_the_commands_output_and_exit_code() -> None:
 
 
 def test_parent_pid_is_that_of_the_starting_process() -> None:
-    code = "from frogzmq.platform import children; print(children.parent_pid())"
+    code = "from frogzmq.base.platform import children; print(children.parent_pid())"
     assert int(subprocess.check_output([sys.executable, "-c", code], stdin=subprocess.DEVNULL)) == os.getpid()
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.platform import processes
-from frogzmq.platform.linux import processes as linux
+from frogzmq.base.platform import processes
+from frogzmq.base.platform.linux import processes as linux
 
 V1 = {"cpu/cpu.cfs_period_us": "100000\n"}
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from frogzmq.files import write_atomic
-from frogzmq.platform import PORTABLE, files
+from frogzmq.base.files import write_atomic
+from frogzmq.base.platform import PORTABLE, files
 
 CREATE = os.O_RDWR | os.O_CREAT
 HOLDER = """
 import os, sys
 from pathlib import Path
-from frogzmq.platform import files
+from frogzmq.base.platform import files
 fd = files.open_file(Path(sys.argv[1]), os.O_RDWR | os.O_CREAT)
 assert getattr(files, sys.argv[2])(fd, 0)
 files.write_at(fd, b"holder", 0)
@@ -142,7 +142,7 @@ def test_rename_unless_exists_keeps_the_first_file(tmp_path: Path) -> None:
 def test_many_files_are_flushed_one_by_one_only_if_syncfs_fails(tmp_path, monkeypatch, status):
     paths = [tmp_path / str(number) for number in range(files.MAX_SINGLE_SYNCS + 1)]
     flushed = []
-    monkeypatch.setattr("frogzmq.platform.linux.files._libc.syncfs", lambda fd: status)
+    monkeypatch.setattr("frogzmq.base.platform.linux.files._libc.syncfs", lambda fd: status)
     monkeypatch.setattr(files, "sync_file", flushed.append)
     monkeypatch.setattr(files, "sync_directory", flushed.append)
     files.sync_many(iter(paths), [tmp_path])

@@ -1,4 +1,4 @@
-"""The lint rule that keeps system-specific code in ``frogzmq/platform/``."""
+"""The lint rule that keeps system-specific code in ``frogzmq/base/platform/``."""
 
 from __future__ import annotations
 

@@ -18,19 +18,19 @@ from types import ModuleType
 
 import pytest
 
+from frogzmq.base.platform import NAME, PORTABLE, local_socket, polling
+from frogzmq.base.platform.local_socket import Connection, Listener
+from frogzmq.base.platform.portable import local_socket as portable
+from frogzmq.base.platform.portable import local_socket_handshake as handshake
+from frogzmq.base.platform.portable import local_socket_stream as stream
 from frogzmq.errors import ConfigError
-from frogzmq.platform import NAME, PORTABLE, local_socket, polling
-from frogzmq.platform.local_socket import Connection, Listener
-from frogzmq.platform.portable import local_socket as portable
-from frogzmq.platform.portable import local_socket_handshake as handshake
-from frogzmq.platform.portable import local_socket_stream as stream
 
 WAIT_S = 30.0
 LARGE = 64 << 10
 ROOT = Path(__file__).resolve().parents[2]
 HOLD_SCRIPT = """
 import pathlib, sys
-from frogzmq.platform import local_socket
+from frogzmq.base.platform import local_socket
 directory = pathlib.Path(sys.argv[1])
 listeners = local_socket.listen(directory / "s"), local_socket.listen_as_beacon(directory / sys.argv[2])
 print("listening", flush=True)
@@ -41,7 +41,7 @@ Pair = tuple[Connection, Connection]
 
 @pytest.fixture(params=["portable"] if PORTABLE else ["linux", "portable"])
 def implementation(request: pytest.FixtureRequest) -> ModuleType:
-    return importlib.import_module(f"frogzmq.platform.{request.param}.local_socket")
+    return importlib.import_module(f"frogzmq.base.platform.{request.param}.local_socket")
 
 
 @pytest.fixture

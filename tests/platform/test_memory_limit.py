@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.platform import PORTABLE, shared_memory
-from frogzmq.platform.linux import processes
+from frogzmq.base.platform import PORTABLE, shared_memory
+from frogzmq.base.platform.linux import processes
 
 V1_UNLIMITED = 9223372036854771712
 
@@ -53,7 +53,7 @@ LAYOUTS = {
 @pytest.mark.skipif(PORTABLE, reason="needs the Linux implementation")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_available_memory_follows_the_tightest_cgroup(tmp_path, monkeypatch, layout):
-    from frogzmq.platform.linux import shared_memory as linux
+    from frogzmq.base.platform.linux import shared_memory as linux
 
     lines, groups, expected = LAYOUTS[layout]
     for group, files in groups.items():

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import psutil
 
-from frogzmq.platform.memory import total_memory
+from frogzmq.base.platform.memory import total_memory
 
 
 def test_the_total_includes_this_process():

@@ -11,8 +11,8 @@ from types import ModuleType
 
 import pytest
 
-from frogzmq.platform import NAME, tcp
-from frogzmq.platform.portable import polling as portable
+from frogzmq.base.platform import NAME, tcp
+from frogzmq.base.platform.portable import polling as portable
 
 WAIT_S = 30.0
 MakePair = Callable[[], tuple[socket.socket, socket.socket]]
@@ -20,7 +20,7 @@ MakePair = Callable[[], tuple[socket.socket, socket.socket]]
 
 @pytest.fixture(params=sorted({NAME, "portable"}))
 def polling(request: pytest.FixtureRequest) -> ModuleType:
-    return importlib.import_module(f"frogzmq.platform.{request.param}.polling")
+    return importlib.import_module(f"frogzmq.base.platform.{request.param}.polling")
 
 
 @pytest.fixture

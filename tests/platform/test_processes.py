@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from support.waiting import wait_until
 
-from frogzmq import platform
-from frogzmq.platform import processes
+from frogzmq.base import platform
+from frogzmq.base.platform import processes
 
 WAITING = "import os; print(os.getpid(), flush=True); input()"
 IGNORING_SIGTERM = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {WAITING}"
@@ -23,7 +23,7 @@ IGNORING_SIGTERM = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN
 
 @pytest.fixture(autouse=True, params=sorted({platform.NAME, "portable"}))
 def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = importlib.import_module(f"frogzmq.platform.{request.param}.processes")
+    module = importlib.import_module(f"frogzmq.base.platform.{request.param}.processes")
     monkeypatch.setattr(processes, "_implementation", module)
     monkeypatch.setattr(processes, "TICKS_PER_S", module.TICKS_PER_S)
 

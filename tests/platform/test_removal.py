@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from frogzmq.platform import files
+from frogzmq.base.platform import files
 
 if sys.platform != "win32":
     from support.windows import windows_rules  # noqa: F401  a fixture

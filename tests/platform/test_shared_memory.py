@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from frogzmq.base.platform import NAME, shared_memory
 from frogzmq.errors import StoreFull
-from frogzmq.memory.arena import Arena, arena_directories
-from frogzmq.memory.client import ArenaMap
-from frogzmq.platform import NAME, shared_memory
+from frogzmq.fabric.memory.arena import Arena, arena_directories
+from frogzmq.fabric.memory.client import ArenaMap
 
 MIB = 1 << 20
 only_portable = pytest.mark.parametrize("implementation", ["portable"], indirect=True)
@@ -21,7 +21,7 @@ only_portable = pytest.mark.parametrize("implementation", ["portable"], indirect
 
 @pytest.fixture(params=sorted({NAME, "portable"}))
 def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = importlib.import_module(f"frogzmq.platform.{request.param}.shared_memory")
+    module = importlib.import_module(f"frogzmq.base.platform.{request.param}.shared_memory")
     monkeypatch.setattr(shared_memory, "_implementation", module)
     monkeypatch.setattr(shared_memory, "DIRECTORY", module.DIRECTORY)
     monkeypatch.setattr(shared_memory, "FIRST_FILE_BYTES", min(module.FIRST_FILE_BYTES, 2 * MIB))

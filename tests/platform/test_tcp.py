@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 from support.tcp import needs_tcp_statistics
 
-from frogzmq.platform import polling, tcp
-from frogzmq.platform.portable import network as portable_network
-from frogzmq.platform.portable import tcp as portable_tcp
+from frogzmq.base.platform import polling, tcp
+from frogzmq.base.platform.portable import network as portable_network
+from frogzmq.base.platform.portable import tcp as portable_tcp
 
 WAIT_S = 30.0
 

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from frogzmq import platform
-from frogzmq.platform import terminal
+from frogzmq.base import platform
+from frogzmq.base.platform import terminal
 
 
 @pytest.fixture(params=sorted({platform.NAME, "portable"}))
 def reader(request: pytest.FixtureRequest) -> Iterator[terminal.OutputReader]:
-    reader = importlib.import_module(f"frogzmq.platform.{request.param}.terminal").OutputReader()
+    reader = importlib.import_module(f"frogzmq.base.platform.{request.param}.terminal").OutputReader()
     yield reader
     reader.close()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from frogzmq.backend.torch_version import OLDEST_TORCH
-from frogzmq.compat import module_command, tomllib
+from frogzmq.base.compat import module_command, tomllib
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())

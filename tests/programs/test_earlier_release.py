@@ -29,7 +29,7 @@ from support.fleet import ROOT, Fleet
 from support.forked import COLD
 from support.hooked import Launch
 
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.fabric.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
 
 pytestmark = [
     pytest.mark.integration,

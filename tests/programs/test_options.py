@@ -9,13 +9,14 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from frogzmq import advice, config
+from frogzmq.base import advice
 from frogzmq.cli.main import app
-from frogzmq.client.script import main_script_digest
-from frogzmq.local_launcher import launcher
-from frogzmq.programs.hooks import HOOKS_VARIABLE, Hooks
+from frogzmq.fabric import config
+from frogzmq.fabric.client.script import main_script_digest
+from frogzmq.fabric.wire.runs import CheckpointRecord
+from frogzmq.fleet.local import launcher
+from frogzmq.integrations.programs.hooks import HOOKS_VARIABLE, Hooks
 from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
-from frogzmq.wire.runs import CheckpointRecord
 
 
 @pytest.fixture
@@ -98,7 +99,7 @@ def test_all_advice_names_flags_that_exist(request, monkeypatch):
     texts = [advice.option(f"exchange=QuantizedState(bits={bits})") for bits in (8, 4)]
     for path in (request.config.rootpath / "frogzmq").rglob("*.py"):
         source = path.read_text(encoding="utf-8")
-        if "from frogzmq.advice import option" not in source:
+        if "from frogzmq.base.advice import option" not in source:
             continue
         for node in ast.walk(ast.parse(source)):
             is_advice = isinstance(node, ast.Call) and getattr(node.func, "id", "") == "option"

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 import pytest
 import torch
 
-from frogzmq.commands import EXIT_INTERRUPTED
+from frogzmq.fleet.commands import EXIT_INTERRUPTED
 
 pytestmark = [
     pytest.mark.integration,

@@ -8,8 +8,8 @@ import sys
 import pytest
 from filelock import FileLock
 
-from frogzmq.config import WORKER_JOB_VARIABLE
 from frogzmq.errors import DeadlineExceeded
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE
 from frogzmq.integrations import turns
 
 pytestmark = pytest.mark.torch

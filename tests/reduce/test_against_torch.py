@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from support.samples import cell_id, cells, sample
 
-from frogzmq.reduce.kernels import NARROW_DTYPES, reduce_into
-from frogzmq.types import DType, ReduceOp, dtype_of
+from frogzmq.base.types import DType, ReduceOp, dtype_of
+from frogzmq.fabric.reduce.kernels import NARROW_DTYPES, reduce_into
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch

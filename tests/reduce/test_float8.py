@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from frogzmq.reduce import kernels
+from frogzmq.fabric.reduce import kernels
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.reduce.gloo import reduce_ring
-from frogzmq.types import ReduceOp, dtype_of
+from frogzmq.base.types import ReduceOp, dtype_of
+from frogzmq.fabric.reduce.gloo import reduce_ring
 
 SUM = ReduceOp.SUM
 PRODUCT = ReduceOp.PRODUCT
@@ -131,7 +131,7 @@ def test_nan_bits_do_not_depend_on_the_cpu(monkeypatch, name, unsigned, infinity
         return combine
 
     other_cpu = {"add": with_positive_nans(np.add), "multiply": with_positive_nans(np.multiply)}
-    monkeypatch.setattr("frogzmq.reduce.gloo.np", SimpleNamespace(**(vars(np) | other_cpu)))
+    monkeypatch.setattr("frogzmq.fabric.reduce.gloo.np", SimpleNamespace(**(vars(np) | other_cpu)))
     sign = 1 << (8 * np.dtype(unsigned).itemsize - 1)
     nan = infinity | quiet_bit
     received = np.array([infinity, sign | nan, 0, sign | nan], unsigned)

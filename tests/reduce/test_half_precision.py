@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support.reference import nearest_bfloat16
 
-from frogzmq.reduce import kernels
+from frogzmq.fabric.reduce import kernels
 
 ALL_CODES = np.arange(1 << 16, dtype=np.uint16)
 

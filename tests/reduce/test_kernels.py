@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from support.reference import reduce_in_order
 from support.samples import cell_id, cells, sample
 
+from frogzmq.base.types import DTYPES, ReduceOp, dtype_of
 from frogzmq.errors import WireError
-from frogzmq.reduce.kernels import part_kernel, reduce_into, small_kernel
-from frogzmq.types import DTYPES, ReduceOp, dtype_of
+from frogzmq.fabric.reduce.kernels import part_kernel, reduce_into, small_kernel
 
 MULTI_BLOCK_NUMEL = 140_001
 """An element count that spans several blocks of every kernel, and is not a multiple of any vector width."""

@@ -9,8 +9,8 @@ import pytest
 from support.reference import reduce_in_order
 from support.samples import cell_id, cells, sample
 
-from frogzmq.reduce.kernels import small_kernel
-from frogzmq.types import ReduceOp
+from frogzmq.base.types import ReduceOp
+from frogzmq.fabric.reduce.kernels import small_kernel
 
 
 @pytest.mark.parametrize("case", cells(), ids=cell_id)

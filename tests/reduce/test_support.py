@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.types import DTYPES, SUPPORTED_REDUCE_OPS, OpKind, ReduceOp, dtype_of, unsupported_reason
+from frogzmq.base.types import DTYPES, SUPPORTED_REDUCE_OPS, OpKind, ReduceOp, dtype_of, unsupported_reason
 
 
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=lambda dtype: dtype.name)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote import accelerators
+from frogzmq.fleet.remote import accelerators
 
 pytestmark = pytest.mark.integration
 

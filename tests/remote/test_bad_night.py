@@ -31,7 +31,7 @@ if machine == "alpha":
 (shared / f"ended-{machine}-{line}").touch()
 """
 SHORT_TIMEOUTS = (
-    "from frogzmq.remote.worker.queue import roster; roster.TAKEOVER_S = 15.0; roster.LOSS_S = 35.0"
+    "from frogzmq.fleet.remote.worker.queue import roster; roster.TAKEOVER_S = 15.0; roster.LOSS_S = 35.0"
 )
 
 

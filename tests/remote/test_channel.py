@@ -3,9 +3,9 @@
 import pytest
 
 from frogzmq.errors import ConfigError, IntegrityError, WireError
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.remote import channel, sealing
-from frogzmq.wire.launch import JobSpec, StatusRequest, StopInstruction, WorkerStatus
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fabric.wire.launch import JobSpec, StatusRequest, StopInstruction, WorkerStatus
+from frogzmq.fleet.remote import channel, sealing
 
 STOP = StopInstruction(id="0" * 32)
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from support.environments import write_files
 
-from frogzmq.remote.dependencies import projects, reader
-from frogzmq.remote.dependencies.checking import Needs, check_dependencies
-from frogzmq.remote.dependencies.installed import Installed
+from frogzmq.fleet.remote.dependencies import projects, reader
+from frogzmq.fleet.remote.dependencies.checking import Needs, check_dependencies
+from frogzmq.fleet.remote.dependencies.installed import Installed
 
 PROJECT = '[project]\nname = "lab"\ndependencies = ["helper"]\n'
 

@@ -12,9 +12,9 @@ import pytest
 from support.environments import Worker, added, build_wheel, repack, write_files
 from uv import find_uv_bin
 
-from frogzmq.remote.dependencies import installer
-from frogzmq.remote.dependencies.checking import check_dependencies
-from frogzmq.remote.dependencies.installed import Installed
+from frogzmq.fleet.remote.dependencies import installer
+from frogzmq.fleet.remote.dependencies.checking import check_dependencies
+from frogzmq.fleet.remote.dependencies.installed import Installed
 
 pytestmark = pytest.mark.integration
 

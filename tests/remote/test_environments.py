@@ -16,11 +16,11 @@ import pytest
 from support.environments import Worker, added, build_wheel
 from support.waiting import DEADLINE_S, wait_until
 
+from frogzmq.base.platform import processes, signals
 from frogzmq.errors import ConfigError, DeadlineExceeded
-from frogzmq.platform import processes, signals
-from frogzmq.remote import environments
-from frogzmq.remote.dependencies import installer
-from frogzmq.wire.launch import LocalEnvironment
+from frogzmq.fabric.wire.launch import LocalEnvironment
+from frogzmq.fleet.remote import environments
+from frogzmq.fleet.remote.dependencies import installer
 
 pytestmark = pytest.mark.integration
 
@@ -208,7 +208,8 @@ def test_a_killed_installation_is_neither_used_nor_kept(worker: Worker) -> None:
     worker.add_source_package()
     pid_file = worker.directory / "pid"
     script = (
-        "import sys, threading, os; from pathlib import Path; from frogzmq.remote import environments as e\n"
+        "import sys, threading, os; from pathlib import Path\n"
+        "from frogzmq.fleet.remote import environments as e\n"
         "root, cache, site = map(Path, sys.argv[1:])\n"
         "e.prepare(root, None, cache, os.environ, print, threading.Event(), base=e.Installed([site]))"
     )

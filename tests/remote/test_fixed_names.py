@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.fixed_names import refuse_fixed_names
+from frogzmq.fleet.remote.launcher.fixed_names import refuse_fixed_names
 
 
 def check(root: Path, **modules: str) -> None:

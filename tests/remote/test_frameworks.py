@@ -2,9 +2,9 @@
 
 import pytest
 
-from frogzmq.remote.dependencies.frameworks import framework_versions, with_frameworks
-from frogzmq.remote.dependencies.installed import Installed
-from frogzmq.remote.dependencies.requirements import Dependency, Requirements
+from frogzmq.fleet.remote.dependencies.frameworks import framework_versions, with_frameworks
+from frogzmq.fleet.remote.dependencies.installed import Installed
+from frogzmq.fleet.remote.dependencies.requirements import Dependency, Requirements
 
 
 def install(directory, names):

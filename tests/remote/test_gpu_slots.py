@@ -14,8 +14,8 @@ from support.workers import Cluster
 pytestmark = pytest.mark.integration
 
 TWO_GPUS = """
-from frogzmq.remote import accelerators
-from frogzmq.wire.launch import Device
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fabric.wire.launch import Device
 card = Device(name="Simulated", memory_bytes=24 << 30)
 accelerators.describe = lambda env: accelerators.Inventory(accelerators.Kind.CUDA, [card, card])
 """

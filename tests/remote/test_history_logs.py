@@ -6,17 +6,17 @@ import pytest
 from support.launches import A, status
 
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.config import state_dir
-from frogzmq.remote.launcher.history import History, RunRecord, WorkerRecord, launch_id
-from frogzmq.remote.launcher.listing import list_jobs
-from frogzmq.remote.launcher.session.logs import LogReader
-from frogzmq.wire.launch import JobMetrics, JobState, SweepLine
+from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.wire.launch import JobMetrics, JobState, SweepLine
+from frogzmq.fleet.remote.launcher.history import History, RunRecord, WorkerRecord, launch_id
+from frogzmq.fleet.remote.launcher.listing import list_jobs
+from frogzmq.fleet.remote.launcher.session.logs import LogReader
 
 
 @pytest.fixture
 def history(tmp_path, monkeypatch):
     monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(tmp_path))
-    monkeypatch.setattr("frogzmq.remote.launcher.history.MAX_LOG_BYTES", 100)
+    monkeypatch.setattr("frogzmq.fleet.remote.launcher.history.MAX_LOG_BYTES", 100)
     return History(state_dir(tmp_path))
 
 

@@ -7,7 +7,7 @@ from datetime import datetime
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.hours import Hours
+from frogzmq.fleet.remote.hours import Hours
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote import huggingface
+from frogzmq.fleet.remote import huggingface
 
 COMMIT, OTHER_COMMIT = "a" * 40, "b" * 40
 MODEL = ["config.json", "model.safetensors", "tokenizer.json"]

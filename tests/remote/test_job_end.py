@@ -3,13 +3,13 @@
 import pytest
 from support.launches import A, B, C, SupervisedJob
 
-from frogzmq.remote.launcher.machines import Absence, Cause
-from frogzmq.remote.launcher.outcome import Ending
-from frogzmq.remote.launcher.session import supervisor
-from frogzmq.remote.launcher.session.summary import closing_warnings
-from frogzmq.remote.worker import discovery
-from frogzmq.wire.launch import JobSpec, JobState, KnownJob
-from frogzmq.wire.runs import LoopState, TrainingReport
+from frogzmq.fabric.wire.launch import JobSpec, JobState, KnownJob
+from frogzmq.fabric.wire.runs import LoopState, TrainingReport
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause
+from frogzmq.fleet.remote.launcher.outcome import Ending
+from frogzmq.fleet.remote.launcher.session import supervisor
+from frogzmq.fleet.remote.launcher.session.summary import closing_warnings
+from frogzmq.fleet.remote.worker import discovery
 
 RUNNING, FINISHED, FAILED = JobState.RUNNING, JobState.FINISHED, JobState.FAILED
 TRAINING = TrainingReport(number=1, state=LoopState.RUNNING)

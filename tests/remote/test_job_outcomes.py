@@ -30,7 +30,7 @@ if code == "import":
     import lib.model
 sys.exit(int(code))
 """
-NEVER_SET_ASIDE = "from frogzmq.remote.worker import health; health.QUICK_FAILURE_S = 0.0"
+NEVER_SET_ASIDE = "from frogzmq.fleet.remote.worker import health; health.QUICK_FAILURE_S = 0.0"
 METHODS = {
     "direct": [],
     "queued": ["--queue"],

@@ -12,11 +12,11 @@ from support.screens import Window
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.cli.jobs.team_output import HOLD_S, MAX_HELD_LINES, OutputMerger
-from frogzmq.local_launcher import output
-from frogzmq.local_launcher.bar_records import BarExtractor, encode_bars, encode_snapshots
-from frogzmq.local_launcher.screen import RankScreen, Row
-from frogzmq.remote.launcher.session.summary import summarize
-from frogzmq.wire.launch import JobState
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fleet.local import output
+from frogzmq.fleet.local.bar_records import BarExtractor, encode_bars, encode_snapshots
+from frogzmq.fleet.local.screen import RankScreen, Row
+from frogzmq.fleet.remote.launcher.session.summary import summarize
 
 
 def merger_of(*machines):

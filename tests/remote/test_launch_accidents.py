@@ -12,9 +12,9 @@ import pytest
 from support.waiting import DEADLINE_S, wait_until
 from support.workers import Cluster
 
-from frogzmq.remote.launcher.connect import open_cluster
-from frogzmq.remote.worker.records import JobRecord
-from frogzmq.wire.launch import Done, ReserveRequest
+from frogzmq.fabric.wire.launch import Done, ReserveRequest
+from frogzmq.fleet.remote.launcher.connect import open_cluster
+from frogzmq.fleet.remote.worker.records import JobRecord
 
 pytestmark = pytest.mark.integration
 
@@ -28,7 +28,7 @@ print("run", count)
 while sys.argv[1:] and not os.path.exists(sys.argv[1]):
     time.sleep(0.05)
 """
-KEEP_ONE_JOB = "import frogzmq.remote.worker.storage as s; s.KEPT_JOBS = 1"
+KEEP_ONE_JOB = "import frogzmq.fleet.remote.worker.storage as s; s.KEPT_JOBS = 1"
 
 
 @pytest.fixture(scope="module")

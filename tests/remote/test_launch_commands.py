@@ -15,10 +15,10 @@ from support.remote_commands import Command
 from support.waiting import wait_until
 from support.workers import Cluster, Machine
 
-from frogzmq.keys.keys import load_or_create
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.remote.worker.records import JobRecord
-from frogzmq.store.disk import Store
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.keys.known_hosts import KnownHosts
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fleet.remote.worker.records import JobRecord
 
 pytestmark = pytest.mark.integration
 
@@ -331,7 +331,7 @@ def test_a_team_on_workers_is_elastic_and_keeps_its_checkpoint_in_the_output_dir
         "hooks = json.loads(os.environ['FROGZMQ_HOOKS'])\n"
         "checkpoint = os.path.relpath(hooks['checkpoint'])\n"
         "print('got', hooks['exchange'], checkpoint, os.environ['FROGZMQ_NNODES'])\n"
-        "print('hooked:', 'frogzmq.programs.team' in sys.modules)"
+        "print('hooked:', 'frogzmq.integrations.programs.team' in sys.modules)"
     )
     output = laptop.frogzmq("run", "--on", "a", "--team", "--exchange", "int8", "--output", "out", "show.py")
     assert "got int8 out 1:1" in output

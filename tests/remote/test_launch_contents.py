@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote import project
-from frogzmq.remote.launcher import preflight
-from frogzmq.remote.launcher.contents import CommandLine, LocalContext, check_contents
-from frogzmq.remote.launcher.records import DeliveryRecord, Records
-from frogzmq.remote.launcher.shipping import add_contents
-from frogzmq.store import importing, listing
-from frogzmq.store.checkout import checkout
-from frogzmq.store.disk import Store
+from frogzmq.fabric.store import importing, listing
+from frogzmq.fabric.store.checkout import checkout
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fleet.remote import project
+from frogzmq.fleet.remote.launcher import preflight
+from frogzmq.fleet.remote.launcher.contents import CommandLine, LocalContext, check_contents
+from frogzmq.fleet.remote.launcher.records import DeliveryRecord, Records
+from frogzmq.fleet.remote.launcher.shipping import add_contents
 
 
 def write(root: Path, files: dict[str, str]) -> None:
@@ -364,6 +364,6 @@ def test_editing_any_source_file_sends_under_1_mb_to_three_workers(root):
 def test_a_shared_model_has_only_its_selected_files(root, tmp_path, monkeypatch):
     write(tmp_path, {"cache/model.safetensors": "weights", "cache/model.onnx": "another format"})
     located = SimpleNamespace(name="owner/model", root=tmp_path / "cache", files=["model.safetensors"])
-    monkeypatch.setattr("frogzmq.remote.huggingface.locate", lambda *_: located)
+    monkeypatch.setattr("frogzmq.fleet.remote.huggingface.locate", lambda *_: located)
     found, _ = check(root, shares=["hf:owner/model"])
     assert [(model.name, model.size) for model in found.models] == [("owner/model", len("weights"))]

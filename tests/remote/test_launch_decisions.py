@@ -4,12 +4,12 @@ import pytest
 from support.launches import A, B, C, SupervisedJob, status
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.listing import find_job, list_jobs
-from frogzmq.remote.launcher.machines import Absence, Cause
-from frogzmq.remote.launcher.outcome import Ending
-from frogzmq.remote.launcher.placement import Demand, place
-from frogzmq.remote.launcher.session import supervisor as rules
-from frogzmq.wire.launch import JobState, WorkerStatus
+from frogzmq.fabric.wire.launch import JobState, WorkerStatus
+from frogzmq.fleet.remote.launcher.listing import find_job, list_jobs
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause
+from frogzmq.fleet.remote.launcher.outcome import Ending
+from frogzmq.fleet.remote.launcher.placement import Demand, place
+from frogzmq.fleet.remote.launcher.session import supervisor as rules
 
 _, PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
 OFFLINE = Absence(Cause.OFFLINE)

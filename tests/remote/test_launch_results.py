@@ -11,17 +11,17 @@ import pytest
 import torch
 from support.launches import A, B, C, status
 
+from frogzmq.base.platform import files as platform_files
 from frogzmq.errors import PeerUnreachable
-from frogzmq.platform import files as platform_files
-from frogzmq.remote.launcher import records
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.results import Delivery, Offer
-from frogzmq.remote.project import OTHER_VERSIONS
-from frogzmq.remote.snapshots import add_snapshot
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire.launch import Attempt, JobState, Results
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.store.scanning import Scope, scan
+from frogzmq.fabric.wire.launch import Attempt, JobState, Results
+from frogzmq.fleet.remote.launcher import records
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.results import Delivery, Offer
+from frogzmq.fleet.remote.project import OTHER_VERSIONS
+from frogzmq.fleet.remote.snapshots import add_snapshot
 
 
 def write(root: Path, files: dict[str, str]) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.environments import write_files
 
-from frogzmq.remote.dependencies import local_indexes, reader
+from frogzmq.fleet.remote.dependencies import local_indexes, reader
 
 URL = "https://me:secret@index.example/secret-token/simple"
 PIP = f"[global]\nextra-index-url =\n    {URL}"

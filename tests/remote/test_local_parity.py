@@ -29,7 +29,7 @@ from typer.testing import CliRunner
 from uv import find_uv_bin
 
 from frogzmq.cli.main import app
-from frogzmq.remote.dependencies.installer import interpreter
+from frogzmq.fleet.remote.dependencies.installer import interpreter
 
 pytestmark = pytest.mark.integration
 

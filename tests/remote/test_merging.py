@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.remote.launcher.merging import LocalFile, Version, plan_merge
+from frogzmq.fleet.remote.launcher.merging import LocalFile, Version, plan_merge
 
 
 def checkpoint(step, label, directory="run"):

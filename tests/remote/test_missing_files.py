@@ -3,8 +3,8 @@
 import pytest
 from support.environments import write_files
 
-from frogzmq.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure, suggest_sync_output
-from frogzmq.remote.launcher.records import ProjectRecord
+from frogzmq.fleet.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure, suggest_sync_output
+from frogzmq.fleet.remote.launcher.records import ProjectRecord
 
 IGNORES = "lib/\n/data/*\n*.so\n_version.py\nwandb/\n*.pt\nshared/\n"
 FILES = (

@@ -10,15 +10,15 @@ from support.launches import A, B, C, status
 from support.waiting import HOUR_S
 
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.client.store import FetchCanceled
 from frogzmq.errors import DeadlineExceeded
-from frogzmq.remote.launcher import cluster as cluster_module
-from frogzmq.remote.launcher import fetching, recording
-from frogzmq.remote.launcher.cluster import Cluster
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.session.logs import LogReader
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobState, Results
+from frogzmq.fabric.client.store import FetchCanceled
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobState, Results
+from frogzmq.fleet.remote.launcher import cluster as cluster_module
+from frogzmq.fleet.remote.launcher import fetching, recording
+from frogzmq.fleet.remote.launcher.cluster import Cluster
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.session.logs import LogReader
 
 LOG = b"step 1\nstep 2\n"
 RUNNING = status(JobState.RUNNING, awaits_record=True)

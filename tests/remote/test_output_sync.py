@@ -10,12 +10,12 @@ import pytest
 from support.synced_jobs import FixedJob, read, write
 
 from frogzmq.errors import FrogError
-from frogzmq.programs.output_sync import directory
-from frogzmq.programs.output_sync.merging import merge
-from frogzmq.store.importing import add_path
-from frogzmq.wire.content import CUT_BYTES
-from frogzmq.wire.launch import JobState
-from frogzmq.wire.outputs import OutputEntry
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire.content import CUT_BYTES
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.outputs import OutputEntry
+from frogzmq.integrations.programs.output_sync import directory
+from frogzmq.integrations.programs.output_sync.merging import merge
 
 
 @pytest.fixture

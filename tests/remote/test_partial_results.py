@@ -4,9 +4,9 @@ import pytest
 from support.launches import A, B, C
 from support.synced_jobs import FixedJob, read, write
 
-from frogzmq.platform import files
-from frogzmq.wire.launch import JobState
-from frogzmq.wire.runs import LoopState, TrainingReport
+from frogzmq.base.platform import files
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.runs import LoopState, TrainingReport
 
 
 @pytest.fixture

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from support.environments import Worker, added, publish, write_files
 
+from frogzmq.base.platform import IS_LINUX
 from frogzmq.errors import ConfigError
-from frogzmq.platform import IS_LINUX
 
 pytestmark = pytest.mark.integration
 

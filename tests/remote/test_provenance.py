@@ -8,16 +8,16 @@ from contextlib import ExitStack, suppress
 import pytest
 from support.stores import write_tree
 
-from frogzmq.client.recipes import bounded, describe_command, differences
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.contents import CommandLine, LocalContext, SweepOutputs, check_contents
-from frogzmq.remote.launcher.provenance import describe_inputs, record_outputs
-from frogzmq.remote.launcher.records import DeliveryRecord, Records, fingerprint
-from frogzmq.remote.launcher.shipping import add_contents
-from frogzmq.remote.launcher.start.options import LaunchOptions
-from frogzmq.remote.launcher.start.preparation import draft_spec
-from frogzmq.store.disk import Store
-from frogzmq.wire.launch import JobSpec
+from frogzmq.fabric.client.recipes import bounded, describe_command, differences
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire.launch import JobSpec
+from frogzmq.fleet.remote.launcher.contents import CommandLine, LocalContext, SweepOutputs, check_contents
+from frogzmq.fleet.remote.launcher.provenance import describe_inputs, record_outputs
+from frogzmq.fleet.remote.launcher.records import DeliveryRecord, Records, fingerprint
+from frogzmq.fleet.remote.launcher.shipping import add_contents
+from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
+from frogzmq.fleet.remote.launcher.start.preparation import draft_spec
 
 INPUTS = {
     "train.py": "train.py",

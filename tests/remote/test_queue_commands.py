@@ -13,8 +13,8 @@ from support.remote_commands import Command
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.remote.worker.storage import KEPT_JOBS
-from frogzmq.wire.launch import JobState
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fleet.remote.worker.storage import KEPT_JOBS
 
 pytestmark = pytest.mark.integration
 

@@ -8,15 +8,15 @@ from support.launches import A, B, C, status
 from frogzmq.cli import options
 from frogzmq.cli.jobs import tables
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.remote.launcher import history as history_module
-from frogzmq.remote.launcher import sweeps
-from frogzmq.remote.launcher.history import History, RunRecord
-from frogzmq.remote.launcher.listing import Run, find_job, list_jobs, list_launches
-from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.remote.launcher.placement import Demand, place, place_in_queue
-from frogzmq.remote.launcher.recording import Recorder
-from frogzmq.wire import launch
-from frogzmq.wire.launch import Device, JobState, Results, SweepLine, WorkerStatus
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import Device, JobState, Results, SweepLine, WorkerStatus
+from frogzmq.fleet.remote.launcher import history as history_module
+from frogzmq.fleet.remote.launcher import sweeps
+from frogzmq.fleet.remote.launcher.history import History, RunRecord
+from frogzmq.fleet.remote.launcher.listing import Run, find_job, list_jobs, list_launches
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.fleet.remote.launcher.placement import Demand, place, place_in_queue
+from frogzmq.fleet.remote.launcher.recording import Recorder
 
 QUEUED, RUNNING, FINISHED, FAILED = JobState.QUEUED, JobState.RUNNING, JobState.FINISHED, JobState.FAILED
 OFFLINE = Absence(Cause.OFFLINE)

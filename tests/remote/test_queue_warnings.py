@@ -3,10 +3,10 @@
 import pytest
 from support.launches import A, B, C
 
-from frogzmq.remote.launcher.machines import Absence, Cause
-from frogzmq.remote.launcher.preflight import check_processes
-from frogzmq.remote.launcher.sweep_file import read_sweep
-from frogzmq.wire.launch import Device, JobSpec, SweepLine, WorkerStatus
+from frogzmq.fabric.wire.launch import Device, JobSpec, SweepLine, WorkerStatus
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause
+from frogzmq.fleet.remote.launcher.preflight import check_processes
+from frogzmq.fleet.remote.launcher.sweep_file import read_sweep
 
 
 def shell_warnings(tmp_path, text):

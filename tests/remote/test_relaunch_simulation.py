@@ -6,11 +6,11 @@ from collections import Counter
 import pytest
 from support.relaunch_simulation import RelaunchSimulation
 
-from frogzmq.platform.files import remove_tree
-from frogzmq.remote.launcher import merging
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.records import Records
-from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.base.platform.files import remove_tree
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fleet.remote.launcher import merging
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.records import Records
 from frogzmq.team.launch.training import Training
 from frogzmq.team.protocol.setups import SetupRegistry
 

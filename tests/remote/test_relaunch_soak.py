@@ -31,7 +31,7 @@ from support.remote_commands import Command
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.commands import EXIT_INTERRUPTED
+from frogzmq.fleet.commands import EXIT_INTERRUPTED
 
 pytestmark = [
     pytest.mark.soak,

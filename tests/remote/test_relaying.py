@@ -2,10 +2,10 @@
 
 import pytest
 
-from frogzmq.keys.keys import load_or_create
-from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.relaying import relay_warning
-from frogzmq.wire.launch import WorkerStatus
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.wire.launch import WorkerStatus
+from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.relaying import relay_warning
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.remote.launcher.history import History
-from frogzmq.wire.metrics import EVALUATION_LOSSES, encode_value
+from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES, encode_value
+from frogzmq.fleet.remote.launcher.history import History
 
 pytestmark = pytest.mark.integration
 

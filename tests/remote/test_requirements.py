@@ -8,9 +8,9 @@ import pytest
 from support.environments import write_files
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.dependencies import reader, syntax
-from frogzmq.remote.dependencies.requirements import Requirements
-from frogzmq.wire.launch import LocalEnvironment
+from frogzmq.fabric.wire.launch import LocalEnvironment
+from frogzmq.fleet.remote.dependencies import reader, syntax
+from frogzmq.fleet.remote.dependencies.requirements import Requirements
 
 INLINE = '# /// script\n# requires-python = ">=3.9"\n#\n# dependencies = [\n#   "inline",\n# ]\n# ///\n'
 PROJECT = """

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote import project
+from frogzmq.fleet.remote import project
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 NAMES = ["a", "b", "ab", "a.log", "b.py", "x1", "a b", " a", "a ", "#a", "!a", "[a]", "é"]

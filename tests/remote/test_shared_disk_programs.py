@@ -9,7 +9,7 @@ from support.remote_commands import Command
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.store.disk import Store
+from frogzmq.fabric.store.disk import Store
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.timeout(600)]
 

@@ -10,11 +10,11 @@ import pytest
 from support.stores import read_tree, write_tree
 
 from frogzmq.errors import WireError
-from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.store.checkout import extract
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_bytes, add_path
-from frogzmq.store.scanning import Scope, scan
+from frogzmq.fabric.store.checkout import extract
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_bytes, add_path
+from frogzmq.fabric.store.scanning import Scope, scan
+from frogzmq.fleet.remote.snapshots import Snapshot, Tree, add_snapshot
 
 ATTRIBUTES = {"": (1, 0o755), "run": (2, 0o700), "run/model": (258, 0o600)}
 RECORDS = bytes.fromhex("00ca9a3b00000000 ed01  0094357700000000 c001  0094ff113c000000 8001")

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.sweep_file import MAX_SWEEP_BYTES, read_sweep
-from frogzmq.wire.limits import SWEEP_LINES
+from frogzmq.fabric.wire.limits import SWEEP_LINES
+from frogzmq.fleet.remote.launcher.sweep_file import MAX_SWEEP_BYTES, read_sweep
 
 
 def read(directory: Path, content: str | bytes) -> dict[int, list[str]]:

@@ -10,9 +10,9 @@ from support import hardware
 from support.fake_driver import nvml, torch
 from support.forked import COLD
 
-from frogzmq.platform.gpus import GpuDriver
-from frogzmq.remote.torch_builds import installation_advice
-from frogzmq.remote.unused_gpus import explain_unused_gpus
+from frogzmq.base.platform.gpus import GpuDriver
+from frogzmq.fleet.remote.torch_builds import installation_advice
+from frogzmq.fleet.remote.unused_gpus import explain_unused_gpus
 
 pytestmark = pytest.mark.integration
 

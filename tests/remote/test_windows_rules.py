@@ -10,15 +10,15 @@ from support.stores import read_tree, write_tree
 from support.virtual_workers import World
 from support.windows import length_on_windows
 
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
-from frogzmq.platform import files
-from frogzmq.remote import environments
-from frogzmq.remote.dependencies import installer
-from frogzmq.remote.project import select_files
-from frogzmq.remote.worker import checkouts, processes, records
-from frogzmq.store.checkout import checkout
-from frogzmq.store.importing import add_path
-from frogzmq.wire.launch import FilesRequest, JobState, Share
+from frogzmq.fabric.store.checkout import checkout
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire.launch import FilesRequest, JobState, Share
+from frogzmq.fleet.remote import environments
+from frogzmq.fleet.remote.dependencies import installer
+from frogzmq.fleet.remote.project import select_files
+from frogzmq.fleet.remote.worker import checkouts, processes, records
 
 NAME = "black-forest-labs/FLUX.1-schnell"
 COMMIT = "c" * 40

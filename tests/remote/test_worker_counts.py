@@ -9,18 +9,18 @@ from unittest.mock import Mock
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.keys.keys import derive_key_pair
-from frogzmq.remote.launcher.machines import Machine
-from frogzmq.remote.launcher.placement import Demand, place, place_in_queue
-from frogzmq.remote.launcher.session.watch import DirectLaunch
-from frogzmq.remote.launcher.stopping import Stopper
-from frogzmq.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, PollSchedule
-from frogzmq.remote.worker.poll_thread import PollThread
-from frogzmq.remote.worker.polling import Poller
-from frogzmq.remote.worker.queue.driver import JobQueue
-from frogzmq.remote.worker.queue.fair_share import FairShare
-from frogzmq.wire.launch import JobSpec, WorkerStatus
-from frogzmq.wire.limits import HOSTS, JOB_WORKERS, QUEUE_OWNERS
+from frogzmq.fabric.keys.keys import derive_key_pair
+from frogzmq.fabric.wire.launch import JobSpec, WorkerStatus
+from frogzmq.fabric.wire.limits import HOSTS, JOB_WORKERS, QUEUE_OWNERS
+from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.placement import Demand, place, place_in_queue
+from frogzmq.fleet.remote.launcher.session.watch import DirectLaunch
+from frogzmq.fleet.remote.launcher.stopping import Stopper
+from frogzmq.fleet.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, PollSchedule
+from frogzmq.fleet.remote.worker.poll_thread import PollThread
+from frogzmq.fleet.remote.worker.polling import Poller
+from frogzmq.fleet.remote.worker.queue.driver import JobQueue
+from frogzmq.fleet.remote.worker.queue.fair_share import FairShare
 
 
 def machines(count):

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from support.windows import windows_rules  # noqa: F401  a fixture
 
-from frogzmq.store.disk import Store
+from frogzmq.fabric.store.disk import Store
 
 
 @pytest.fixture

@@ -13,12 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.stores import noise, read_tree, store_raw, transfer, write_tree
 
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError, StoreFull, WireError
-from frogzmq.platform import files
-from frogzmq.store.checkout import checkout, is_intact
-from frogzmq.store.disk import MissingChunks, Store
-from frogzmq.store.importing import add_bytes, add_path
-from frogzmq.store.listing import FileEntry
+from frogzmq.fabric.store.checkout import checkout, is_intact
+from frogzmq.fabric.store.disk import MissingChunks, Store
+from frogzmq.fabric.store.importing import add_bytes, add_path
+from frogzmq.fabric.store.listing import FileEntry
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs links or permission bits")
 FILES = {
@@ -32,8 +32,8 @@ FILES = {
 PAUSED_CHECKOUT = """
 import sys
 import unicodedata
-from frogzmq.store.checkout import checkout
-from frogzmq.store.disk import Store
+from frogzmq.fabric.store.checkout import checkout
+from frogzmq.fabric.store.disk import Store
 
 def pause(done, total):
     if done > total // 2:

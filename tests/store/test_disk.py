@@ -14,11 +14,11 @@ import pytest
 from support.stores import noise, store_raw, write_tree
 
 from frogzmq.errors import ConfigError, IntegrityError, StoreFull
-from frogzmq.store.disk import MissingChunks, Store, match_prefix
-from frogzmq.store.importing import add_path, add_scan
-from frogzmq.store.listing import FileEntry
-from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire.content import ChunkRef, build_manifest
+from frogzmq.fabric.store.disk import MissingChunks, Store, match_prefix
+from frogzmq.fabric.store.importing import add_path, add_scan
+from frogzmq.fabric.store.listing import FileEntry
+from frogzmq.fabric.store.scanning import Scope, scan
+from frogzmq.fabric.wire.content import ChunkRef, build_manifest
 
 SIZE = 100_000
 
@@ -149,7 +149,8 @@ def test_transfers_in_progress_reserve_their_space(small):
 @pytest.mark.integration
 def test_a_killed_transfer_reserves_nothing(small):
     code = (
-        "import os, sys; from frogzmq.store.disk import Store; from frogzmq.wire.content import *; "
+        "import os, sys; from frogzmq.fabric.store.disk import Store; "
+        "from frogzmq.fabric.wire.content import *; "
         "Store(sys.argv[1]).begin(build_manifest('file', [], [ChunkRef('a' * 64, 300_000)])[0]); os._exit(0)"
     )
     subprocess.run([sys.executable, "-c", code, str(small.directory)], check=True, timeout=60)

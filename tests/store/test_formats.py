@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from frogzmq.errors import ConfigError, WireError
-from frogzmq.store import listing
-from frogzmq.store.listing import FileEntry
-from frogzmq.wire import content
-from frogzmq.wire.content import ChunkRef, ContentManifest, build_manifest, page_refs, parse_manifest
+from frogzmq.fabric.store import listing
+from frogzmq.fabric.store.listing import FileEntry
+from frogzmq.fabric.wire import content
+from frogzmq.fabric.wire.content import ChunkRef, ContentManifest, build_manifest, page_refs, parse_manifest
 
 
 def refs(count, start=0):

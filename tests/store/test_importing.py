@@ -9,11 +9,11 @@ import pytest
 from support.stores import noise, read_tree, transfer, write_tree
 
 from frogzmq.errors import ConfigError, StoreFull
-from frogzmq.store import importing, listing, spans
-from frogzmq.store.checkout import checkout, list_files
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path, add_scan
-from frogzmq.store.scanning import Scope, scan
+from frogzmq.fabric.store import importing, listing, spans
+from frogzmq.fabric.store.checkout import checkout, list_files
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path, add_scan
+from frogzmq.fabric.store.scanning import Scope, scan
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs links, pipes or permission bits")
 FILES = {"big": noise(1_300_000), "empty": b"", "a/one": b"1", "a/b/é": noise(5000), "a.txt": b"text"}

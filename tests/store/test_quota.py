@@ -10,13 +10,13 @@ import pytest
 from support.quota import Quota
 from support.stores import noise, store_raw, write_tree
 
-from frogzmq.config import PeerConfig
 from frogzmq.errors import StoreFull
-from frogzmq.store import space
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.store.listing import FileEntry
-from frogzmq.store.settings import StoreSettings
+from frogzmq.fabric.config import PeerConfig
+from frogzmq.fabric.store import space
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.store.listing import FileEntry
+from frogzmq.fabric.store.settings import StoreSettings
 
 MIB = 1 << 20
 

@@ -15,14 +15,14 @@ from support.faulty_disk import FaultyDisk, crashes
 from support.hosts import on_host
 from support.stores import write_tree
 
-from frogzmq.config import PeerConfig
-from frogzmq.daemon.build import _build_arena
 from frogzmq.errors import ConfigError, StoreFull
-from frogzmq.runtime.directories import default_state_dirs
-from frogzmq.store.checkout import list_files
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.store.settings import StoreSettings
+from frogzmq.fabric.config import PeerConfig
+from frogzmq.fabric.daemon.build import _build_arena
+from frogzmq.fabric.runtime.directories import default_state_dirs
+from frogzmq.fabric.store.checkout import list_files
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.store.settings import StoreSettings
 
 
 @pytest.fixture

@@ -23,10 +23,10 @@ from typer.testing import CliRunner
 import frogzmq
 from frogzmq.cli import progress
 from frogzmq.cli.main import app
-from frogzmq.client.downloads import download
-from frogzmq.client.store import FetchCanceled, StoreClient
-from frogzmq.runtime.directories import is_listening
-from frogzmq.store.disk import Store
+from frogzmq.fabric.client.downloads import download
+from frogzmq.fabric.client.store import FetchCanceled, StoreClient
+from frogzmq.fabric.runtime.directories import is_listening
+from frogzmq.fabric.store.disk import Store
 
 pytestmark = pytest.mark.integration
 

@@ -7,12 +7,12 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
+from frogzmq.backend.tensors.conversion import read_bytes
 from frogzmq.errors import ConfigError, IntegrityError, WireError
-from frogzmq.store import states
+from frogzmq.fabric.store import states
+from frogzmq.fabric.wire.content import build_manifest, parse_manifest
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.state.content import Content
-from frogzmq.tensors.conversion import read_bytes
-from frogzmq.wire.content import build_manifest, parse_manifest
-from frogzmq.wire.team import Position
 
 
 def reader(content):

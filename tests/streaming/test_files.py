@@ -10,8 +10,8 @@ from safetensors.torch import load_file, save_file
 from support.faulty_disk import FaultyDisk
 from support.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_model
 
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError, IntegrityError, StoreFull
-from frogzmq.platform import files
 from frogzmq.streaming import files as weight_files
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.files import OffloadFile

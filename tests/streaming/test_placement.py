@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from frogzmq.backend.tensors.accelerator import Accelerator
 from frogzmq.errors import ConfigError
 from frogzmq.streaming import budgets
 from frogzmq.streaming.blocks import find_blocks
 from frogzmq.streaming.budgets import choose_budgets
 from frogzmq.streaming.placement import RAM_BUFFER_BLOCKS, Budgets, ModelSize, Tier, place
-from frogzmq.tensors.accelerator import Accelerator
 
 GB = 10**9
 CPU, GPU, MPS = torch.device("cpu"), torch.device("cuda", 1), torch.device("mps", 0)

@@ -15,8 +15,8 @@ import torch
 from support.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_input, make_model
 from support.waiting import wait_until
 
+from frogzmq.base.platform import files
 from frogzmq.errors import DeadlineExceeded
-from frogzmq.platform import files
 from frogzmq.streaming import buffers
 from frogzmq.streaming import stream as stream_module
 from frogzmq.streaming.buffers import BufferPool
@@ -144,7 +144,7 @@ STUCK_DISK = """
 import sys, threading, torch
 from pathlib import Path
 from support.streamed import load_streamed, make_input
-from frogzmq.platform import files
+from frogzmq.base.platform import files
 from frogzmq.streaming import background, stream
 
 model = load_streamed(Path(sys.argv[1]))

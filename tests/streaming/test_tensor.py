@@ -10,11 +10,11 @@ import torch
 from support.streamed import WIDTH, backward_pass, load_streamed, make_input, make_model
 from torch import nn
 
+from frogzmq.backend.tensors.digests import tensor_digest
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.parameters import make_resident
 from frogzmq.streaming.placement import Tier
 from frogzmq.streaming.tensor import StreamedTensor, digest_of, streams_of
-from frogzmq.tensors.digests import tensor_digest
 
 DEFERRED = {
     "detach": lambda weight: weight.detach(),

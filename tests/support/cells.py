@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from blake3 import blake3
 
-from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp, unsupported_reason
+from frogzmq.base.types import DTYPES, Descriptor, OpKind, Order, ReduceOp, unsupported_reason
 
 MODES = ("faithful", "shard", "auto")
 SPECIALS = (np.nan, np.inf, -np.inf, -0.0, 0.0, 1e-42, -1e-42, 65504.0, 3.3e38)

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 
-from frogzmq.core.effects import SendToProcess, Warn
-from frogzmq.core.events import JobClosed, JobRequestReceived
-from frogzmq.types import ConnId
-from frogzmq.wire.messages.heartbeats import Envelope, Heartbeat, HeartbeatReceived, SendHeartbeat
-from frogzmq.wire.messages.jobs import JobFailed, JobFormed, JobJoin, JobJson, JobNote, ParticipantGone
+from frogzmq.base.types import ConnId
+from frogzmq.fabric.core.effects import SendToProcess, Warn
+from frogzmq.fabric.core.events import JobClosed, JobRequestReceived
+from frogzmq.fabric.wire.messages.heartbeats import Envelope, Heartbeat, HeartbeatReceived, SendHeartbeat
+from frogzmq.fabric.wire.messages.jobs import JobFailed, JobFormed, JobJoin, JobJson, JobNote, ParticipantGone
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -25,14 +25,14 @@ from support.queue_world import LATENCY_S
 from support.stores import transfer
 from support.virtual_workers import World
 
-from frogzmq.commands import EXIT_ERROR
 from frogzmq.errors import ConfigError, PeerUnreachable, ServiceUnavailable
-from frogzmq.remote.launcher import cluster, fetching, machines
-from frogzmq.remote.launcher.session import attach, session, stop, watch
-from frogzmq.remote.launcher.session.conclusion import Destinations
-from frogzmq.remote.launcher.start import direct, preparation
-from frogzmq.remote.worker import job as worker_job
-from frogzmq.remote.worker import spare_space
+from frogzmq.fleet.commands import EXIT_ERROR
+from frogzmq.fleet.remote.launcher import cluster, fetching, machines
+from frogzmq.fleet.remote.launcher.session import attach, session, stop, watch
+from frogzmq.fleet.remote.launcher.session.conclusion import Destinations
+from frogzmq.fleet.remote.launcher.start import direct, preparation
+from frogzmq.fleet.remote.worker import job as worker_job
+from frogzmq.fleet.remote.worker import spare_space
 
 POLL_S = 1.0
 COMMAND_DEADLINE_S = 3000.0

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 
-from frogzmq.core import effects, events
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import ConnId, Descriptor, GroupId, PeerId
-from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages.base import Message
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.base.types import ConnId, Descriptor, GroupId, PeerId
+from frogzmq.fabric.core import effects, events
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.limits import INLINE_BYTES
+from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.workbench.simulator.cluster import SimMessages, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World

@@ -9,20 +9,20 @@ import zmq
 from support.ports import free_port
 from support.waiting import wait_until
 
-from frogzmq.addresses import tcp_endpoint
-from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
-from frogzmq.core.settings import Counters
-from frogzmq.daemon.chunk_receiver import EncodedChunk
-from frogzmq.daemon.transport.link import Credentials
-from frogzmq.daemon.transport.settings import TransportSettings
-from frogzmq.daemon.transport.transport import Transport
-from frogzmq.daemon.workers import WorkerThreads
-from frogzmq.keys.keys import peer_id_of
-from frogzmq.platform import polling
-from frogzmq.types import PeerId
-from frogzmq.wire.frames import ChunkHeader
-from frogzmq.wire.messages.base import Identity, Message
-from frogzmq.wire.messages.connections import Hello, Welcome
+from frogzmq.base.platform import polling
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.addresses import tcp_endpoint
+from frogzmq.fabric.core.events import Event, LinkReceived, LinkUp, Received
+from frogzmq.fabric.core.settings import Counters
+from frogzmq.fabric.daemon.chunk_receiver import EncodedChunk
+from frogzmq.fabric.daemon.transport.link import Credentials
+from frogzmq.fabric.daemon.transport.settings import TransportSettings
+from frogzmq.fabric.daemon.transport.transport import Transport
+from frogzmq.fabric.daemon.workers import WorkerThreads
+from frogzmq.fabric.keys.keys import peer_id_of
+from frogzmq.fabric.wire.frames import ChunkHeader
+from frogzmq.fabric.wire.messages.base import Identity, Message
+from frogzmq.fabric.wire.messages.connections import Hello, Welcome
 
 
 class Node:

@@ -10,8 +10,8 @@ from importlib import metadata as installed_metadata
 from pathlib import Path
 from typing import Any
 
-from frogzmq.remote import environments
-from frogzmq.remote.dependencies.installed import Installed
+from frogzmq.fleet.remote import environments
+from frogzmq.fleet.remote.dependencies.installed import Installed
 
 # A build backend that needs no download. It returns the wheel that lies in its directory.
 BACKEND = """

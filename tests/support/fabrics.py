@@ -15,10 +15,10 @@ from typing import Protocol
 import numpy as np
 from support.fleet import PeerProcess
 
-from frogzmq.client import Client
+from frogzmq.base.types import Descriptor, Mode, Order
 from frogzmq.errors import FrogError
-from frogzmq.types import Descriptor, Mode, Order
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.workbench.simulator.cluster import Cluster
 
 WAIT_S = 30.0

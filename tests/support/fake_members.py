@@ -9,10 +9,10 @@ import time
 from support.fleet import Fleet, PeerProcess
 from support.waiting import DEADLINE_S
 
-from frogzmq.client.client import Client
-from frogzmq.client.handles import PendingReply
-from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatPart, SendHeartbeat, Status, TeamPhase
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.handles import PendingReply
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatPart, SendHeartbeat, Status, TeamPhase
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 
 def connected_peers(fleet: Fleet, *names: str) -> list[PeerProcess]:

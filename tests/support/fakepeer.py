@@ -15,17 +15,25 @@ from pathlib import Path
 import numpy as np
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.platform import local_socket
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import limits
-from frogzmq.wire import local as w
-from frogzmq.wire.descriptors import decode_descriptor
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import FINAL, INLINE, NODATA, Identity
-from frogzmq.wire.messages.collectives import Explain, ExplainReply, Post, Ready
-from frogzmq.wire.messages.groups import Failed, JoinGroup, Leave, LocalJoin, LocalJoined, LocalNote, Member
-from frogzmq.wire.messages.monitoring import Peek, PeekReply
-from frogzmq.wire.messages.session import Error, Lease, LocalHello, LocalWelcome, ReleaseLease
+from frogzmq.base.platform import local_socket
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire import local as w
+from frogzmq.fabric.wire.descriptors import decode_descriptor
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA, Identity
+from frogzmq.fabric.wire.messages.collectives import Explain, ExplainReply, Post, Ready
+from frogzmq.fabric.wire.messages.groups import (
+    Failed,
+    JoinGroup,
+    Leave,
+    LocalJoin,
+    LocalJoined,
+    LocalNote,
+    Member,
+)
+from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.fabric.wire.messages.session import Error, Lease, LocalHello, LocalWelcome, ReleaseLease
 
 ARENA_BYTES = 1 << 30
 REDUCE_FUNCTIONS = {

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from frogzmq import files
-from frogzmq.store.index import Index
-from frogzmq.store.space import write_error
+from frogzmq.base import files
+from frogzmq.fabric.store.index import Index
+from frogzmq.fabric.store.space import write_error
 
 TOTAL_BYTES = 1 << 40
 _CHANGES = {"os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.symlink", "os.chmod", "os.utime"}

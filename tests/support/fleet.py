@@ -16,9 +16,9 @@ from support.forked import COLD
 from support.local import Local
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.compat import SAFE_PATH
-from frogzmq.memory.arena import arena_directories
-from frogzmq.platform import PORTABLE, local_socket
+from frogzmq.base.compat import SAFE_PATH
+from frogzmq.base.platform import PORTABLE, local_socket
+from frogzmq.fabric.memory.arena import arena_directories
 
 ROOT = Path(__file__).resolve().parents[2]
 INTERNAL_ERROR_TEXT = "An internal error occurred ("
@@ -165,8 +165,8 @@ class Fleet:
         no_discovery = "" if "setns" in before or "discover" in config else "discover = false\n"
         settings.write_text(f'name = "{name or f"machine{number}"}"\n{no_discovery}{config}\n')
         log = self.directory / f"m{number}.log"
-        code = f"{before}\nimport sys\nfrom frogzmq.daemon.main import main\nsys.exit(main())"
-        entry_point = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]
+        code = f"{before}\nimport sys\nfrom frogzmq.fabric.daemon.main import main\nsys.exit(main())"
+        entry_point = ["-m", "frogzmq.fabric.daemon"] if before == "pass" else ["-c", code]
         command = [sys.executable, *SAFE_PATH, *entry_point, "--config", os.fspath(settings)]
         cold = {COLD: "1"} if "frogzmq" in before else {}
         with open(log, "wb") as out:

@@ -38,10 +38,10 @@ from support import forked
 
 PRELOAD = {
     "peer": (
-        "frogzmq.daemon.main",
-        "frogzmq.client.client",
+        "frogzmq.fabric.daemon.main",
+        "frogzmq.fabric.client.client",
         "frogzmq.cli.main",
-        "frogzmq.local_launcher.launcher",
+        "frogzmq.fleet.local.launcher",
     ),
     "torch": (
         "torch",

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from frogzmq.core.effects import SendToProcess
-from frogzmq.core.events import JobClosed, JobRequestReceived
-from frogzmq.types import ConnId
-from frogzmq.wire.messages.jobs import JobClose, JobCloseNotice, JobFormed, JobJoin, JobJson
-from frogzmq.wire.messages.key_value import (
+from frogzmq.base.types import ConnId
+from frogzmq.fabric.core.effects import SendToProcess
+from frogzmq.fabric.core.events import JobClosed, JobRequestReceived
+from frogzmq.fabric.wire.messages.jobs import JobClose, JobCloseNotice, JobFormed, JobJoin, JobJson
+from frogzmq.fabric.wire.messages.key_value import (
     KeyValueCall,
     KeyValueOp,
     KeyValueOutcome,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from frogzmq.runtime import directories
+from frogzmq.fabric.runtime import directories
 
 
 @contextmanager

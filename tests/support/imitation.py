@@ -34,7 +34,7 @@ SEE_THE_GPU = (
     "kernels",
     "frogzmq.integrations.transformers.loading",
     "frogzmq.streaming.budgets",
-    "frogzmq.tensors.accelerator",
+    "frogzmq.backend.tensors.accelerator",
     "frogzmq.workbench.device_checks",
 )
 OLD_DRIVER = "CUDA initialization: The NVIDIA driver on your system is too old."

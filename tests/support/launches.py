@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.machines import Absence, Machine
-from frogzmq.remote.launcher.outcome import outcome_of
-from frogzmq.remote.launcher.session.supervisor import Notice, Stop, Supervisor
-from frogzmq.wire.launch import JobState, JobStatus
+from frogzmq.fabric.wire.launch import JobState, JobStatus
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.machines import Absence, Machine
+from frogzmq.fleet.remote.launcher.outcome import outcome_of
+from frogzmq.fleet.remote.launcher.session.supervisor import Notice, Stop, Supervisor
 
 A, B, C = (Machine(name * 40, name) for name in "abc")
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from support.waiting import wait_until
 
-from frogzmq.memory.arena import arena_directories
+from frogzmq.fabric.memory.arena import arena_directories
 
 PERSISTENT = {"start.lock", "peer.lock", "peer.log", "events.jsonl", "events.1.jsonl", "keys"}
 """Files in a runtime directory that are meant to remain after its peer exits."""

@@ -27,11 +27,11 @@ from typing import Any, TypeVar
 import numpy as np
 from support.waiting import DEADLINE_S
 
-from frogzmq.client import Client, GroupHandle, OpHandle
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import FrogError
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client, GroupHandle, OpHandle
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"

@@ -9,14 +9,14 @@ from typing import Any
 
 from support.waiting import DEADLINE_S, HOUR_S
 
-from frogzmq.platform import local_socket, polling
-from frogzmq.types import Descriptor
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import INLINE, Identity
-from frogzmq.wire.messages.groups import GroupOptions, LocalJoin, Member
-from frogzmq.wire.messages.monitoring import Peek, PeekReply
-from frogzmq.wire.messages.session import LocalHello, LocalWelcome
+from frogzmq.base.platform import local_socket, polling
+from frogzmq.base.types import Descriptor
+from frogzmq.fabric.wire import limits, local
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import INLINE, Identity
+from frogzmq.fabric.wire.messages.groups import GroupOptions, LocalJoin, Member
+from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
+from frogzmq.fabric.wire.messages.session import LocalHello, LocalWelcome
 
 
 class Local:

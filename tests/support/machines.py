@@ -12,24 +12,24 @@ from support.nets import Net
 from support.reference import reference
 from support.waiting import DEADLINE_S, HOUR_S
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import Failed
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import Failed
 
 SHORT_REACH_TIMEOUT = """
-import functools, frogzmq.daemon.build as build
+import functools, frogzmq.fabric.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, reach_timeout_s=6.0)
 """
 """Makes a peer give up connecting after 6 s instead of 20 s, so that tests of the error finish sooner."""
 
 SHORT_FAILURE_TIMEOUT = """
-import functools, frogzmq.daemon.build as build
+import functools, frogzmq.fabric.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, slow_after_s=1.5, silent_dead_after_s=3.0)
 """
 """Makes a peer declare another one failed after 3 s of silence instead of 15 s."""
 
 NO_SILENCE_TIMEOUT = f"""
-import functools, frogzmq.daemon.build as build
+import functools, frogzmq.fabric.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, silent_dead_after_s={HOUR_S})
 """
 """Keeps a peer from declaring another one failed only because it is silent."""

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from frogzmq.base.types import Descriptor, OpKind, dtype_of
 from frogzmq.errors import GroupBroken, Mismatch, RankLost
-from frogzmq.reduce.kernels import reduce_into
-from frogzmq.types import Descriptor, OpKind, dtype_of
+from frogzmq.fabric.reduce.kernels import reduce_into
 
 
 class Operation:

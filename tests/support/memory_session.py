@@ -19,22 +19,22 @@ from typing import Any
 
 from support.memory_group import MemoryGroup, MemoryRank
 
-from frogzmq.client.progress import progress
-from frogzmq.client.store import FetchReport
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import FrogError, PeerUnreachable, ServiceUnavailable
-from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.team.session import TeamSession
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import limits
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import JoinGroup
-from frogzmq.wire.messages.heartbeats import (
+from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.client.store import FetchReport
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import JoinGroup
+from frogzmq.fabric.wire.messages.heartbeats import (
     Heartbeat,
     HeartbeatReceived,
     LoadingSamples,
     SendHeartbeat,
     TeamPhase,
 )
+from frogzmq.team.protocol.timeouts import Timeouts
+from frogzmq.team.session import TeamSession
 
 CLOCK_RATE = 1e-4
 TIMEOUTS = Timeouts(

@@ -11,8 +11,8 @@ from safetensors.torch import load_file, save_file
 from support.saved_models import auto_class, nf4, save_model
 from typer.testing import CliRunner
 
+from frogzmq.base.platform.files import DiskUsage
 from frogzmq.cli.model import app
-from frogzmq.platform.files import DiskUsage
 
 CUSTOM_CODE = """
 import torch
@@ -55,7 +55,7 @@ def run(*args, code=0):
 
 
 def limit_disk(monkeypatch, free):
-    monkeypatch.setattr("frogzmq.files.disk_usage", lambda _: DiskUsage(free, 1 << 30, True))
+    monkeypatch.setattr("frogzmq.base.files.disk_usage", lambda _: DiskUsage(free, 1 << 30, True))
 
 
 def edit_json(path, **changes):

@@ -12,10 +12,10 @@ from support.faulty_disk import FaultyDisk
 from support.nights import Night, gpus
 
 from frogzmq.errors import WireError
-from frogzmq.remote.sealing import open_instruction
-from frogzmq.remote.worker import health
-from frogzmq.remote.worker.queue import roster
-from frogzmq.wire import launch
+from frogzmq.fabric.wire import launch
+from frogzmq.fleet.remote.sealing import open_instruction
+from frogzmq.fleet.remote.worker import health
+from frogzmq.fleet.remote.worker.queue import roster
 
 SECRET = "s3cret-value"
 ENOUGH_RETRIES = 12

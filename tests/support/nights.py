@@ -20,14 +20,14 @@ from support.faulty_disk import FaultyDisk
 from support.queue_world import FakeWorkspace, Machine, QueueWorld
 
 from frogzmq.errors import FrogError, PeerUnreachable
-from frogzmq.remote.channel import read_status
-from frogzmq.remote.launcher import machines, recording, stopping
-from frogzmq.remote.launcher.history import RunRecord
-from frogzmq.remote.launcher.listing import list_jobs
-from frogzmq.remote.launcher.stopping import Stopper, needs_stop
-from frogzmq.remote.worker import job as worker_job
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, JobState, Results
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobSpec, JobState, Results
+from frogzmq.fleet.remote.channel import read_status
+from frogzmq.fleet.remote.launcher import machines, recording, stopping
+from frogzmq.fleet.remote.launcher.history import RunRecord
+from frogzmq.fleet.remote.launcher.listing import list_jobs
+from frogzmq.fleet.remote.launcher.stopping import Stopper, needs_stop
+from frogzmq.fleet.remote.worker import job as worker_job
 
 GIB = 1 << 30
 

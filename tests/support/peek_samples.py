@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from frogzmq.client.snapshot import PeerSnapshot
+from frogzmq.fabric.client.snapshot import PeerSnapshot
 
 
 def complete_snapshot(**changes: Any) -> dict[str, Any]:

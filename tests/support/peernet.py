@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from frogzmq.core.connections.contact import address_of
-from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Dial, Effect, Hangup, ReplyOn, SendOnLink
-from frogzmq.core.events import (
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.connections.contact import address_of
+from frogzmq.fabric.core.connections.table import PeerTable
+from frogzmq.fabric.core.effects import Dial, Effect, Hangup, ReplyOn, SendOnLink
+from frogzmq.fabric.core.events import (
     Event,
     LinkDown,
     LinkFault,
@@ -25,9 +26,8 @@ from frogzmq.core.events import (
     Received,
     Tick,
 )
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.base import Identity, Message
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.base import Identity, Message
 
 
 def identity(number: int, name: str, instance: str = "1", endpoints: list[str] | None = None) -> Identity:

@@ -9,8 +9,19 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import Plan, make_hosts, make_plan
-from frogzmq.types import REDUCING, ROOTED, SPLIT, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
+from frogzmq.base.types import (
+    REDUCING,
+    ROOTED,
+    SPLIT,
+    Descriptor,
+    Mode,
+    OpKind,
+    Order,
+    PeerId,
+    ReduceOp,
+    dtype_of,
+)
+from frogzmq.fabric.core.plan import Plan, make_hosts, make_plan
 
 ReduceFn = Callable[[Sequence[np.ndarray], int], np.ndarray]
 """``reduce_fn(inputs, divide_by)`` performs one level of a reduction."""

@@ -18,9 +18,9 @@ from support.queue_world import Machine, QueueWorld
 from support.virtual_workers import Launcher
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.worker.settings import SettingsFile
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, JobState, JobStatus
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobSpec, JobState, JobStatus
+from frogzmq.fleet.remote.worker.settings import SettingsFile
 
 FIRST_JOB_S, LAST_JOB_S, LAST_FAULT_S, DEADLINE_S = 3.0, 50.0, 80.0, 1000.0
 RENDEZVOUS_S = 60.0

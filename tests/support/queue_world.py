@@ -26,16 +26,16 @@ from support.faulty_disk import TOTAL_BYTES, FaultyDisk
 from support.virtual_workers import Launcher, Task, VirtualWorker, World
 from zmq.utils import z85
 
+from frogzmq.base.files import Disk, write_atomic
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable, ServiceUnavailable
-from frogzmq.files import Disk, write_atomic
-from frogzmq.keys.keys import KeyPair
-from frogzmq.remote import sealing
-from frogzmq.remote.snapshots import Snapshot
-from frogzmq.remote.worker import discovery, job, service, storage
-from frogzmq.remote.worker.poll_thread import REQUEST_TIMEOUT_S
-from frogzmq.remote.worker.queue import driver, queued_files
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, PollReply
+from frogzmq.fabric.keys.keys import KeyPair
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobSpec, PollReply
+from frogzmq.fleet.remote import sealing
+from frogzmq.fleet.remote.snapshots import Snapshot
+from frogzmq.fleet.remote.worker import discovery, job, service, storage
+from frogzmq.fleet.remote.worker.poll_thread import REQUEST_TIMEOUT_S
+from frogzmq.fleet.remote.worker.queue import driver, queued_files
 
 LATENCY_S = 0.02
 THREAD_S = 0.6  # the longest that a download or a preparation takes

@@ -16,9 +16,9 @@ from unittest.mock import patch
 
 from support import faulty_disk
 
-from frogzmq.platform import files
-from frogzmq.remote.worker.usage import size_on_disk
-from frogzmq.store import index
+from frogzmq.base.platform import files
+from frogzmq.fabric.store import index
+from frogzmq.fleet.remote.worker.usage import size_on_disk
 
 
 class Quota(ExitStack):

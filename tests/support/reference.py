@@ -13,7 +13,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from frogzmq.types import Descriptor, DType, OpKind, Order, ReduceOp, dtype_of
+from frogzmq.base.types import Descriptor, DType, OpKind, Order, ReduceOp, dtype_of
 
 
 def reference(

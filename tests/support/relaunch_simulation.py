@@ -15,15 +15,15 @@ from support.faulty_disk import FaultyDisk
 from support.night_simulation import TIMEOUTS
 from support.relaunched_members import MODEL, SAVE_INTERVAL, STEPS, FrontEnd, Member, Step
 
-from frogzmq.client.job_metrics import FILE_NAME
-from frogzmq.commands import EXIT_INTERRUPTED
-from frogzmq.programs.hooks import Hooks
-from frogzmq.remote.launcher.contents import CommandLine
-from frogzmq.remote.launcher.start.options import LaunchOptions
-from frogzmq.remote.worker import job as worker_job
+from frogzmq.fabric.client.job_metrics import FILE_NAME
+from frogzmq.fabric.wire.launch import JobMetrics
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fleet.commands import EXIT_INTERRUPTED
+from frogzmq.fleet.remote.launcher.contents import CommandLine
+from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
+from frogzmq.fleet.remote.worker import job as worker_job
+from frogzmq.integrations.programs.hooks import Hooks
 from frogzmq.team.protocol.setups import SetupRegistry
-from frogzmq.wire.launch import JobMetrics
-from frogzmq.wire.runs import RunChoice
 
 LAST_LINES = 2
 CHANGE_WARNING = "although the following has changed"

@@ -19,10 +19,13 @@ from unittest.mock import patch
 import torch
 from support.commanded_nights import working_in
 
-from frogzmq.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.fabric.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.fabric.wire.messages.heartbeats import Experiment
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fabric.wire.team import Position, Setup
+from frogzmq.fleet.local import launcher, trainings
+from frogzmq.fleet.remote.worker.processes import launcher_arguments
 from frogzmq.integrations.run_directory import ProgramRun, RunDirectory
-from frogzmq.local_launcher import launcher, trainings
-from frogzmq.remote.worker.processes import launcher_arguments
 from frogzmq.team.launch import training
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.protocol.setups import make_setup
@@ -32,9 +35,6 @@ from frogzmq.team.state.checkpoint.choice import DirectoryChoice
 from frogzmq.team.state.checkpoint.decision import Action, Default
 from frogzmq.team.state.checkpoint.resume import find_start
 from frogzmq.team.state.content import Content
-from frogzmq.wire.messages.heartbeats import Experiment
-from frogzmq.wire.runs import RunChoice
-from frogzmq.wire.team import Position, Setup
 
 STEPS = 8
 SAVE_INTERVAL = 3

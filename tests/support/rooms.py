@@ -15,15 +15,15 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from frogzmq.client.machines import list_machines
-from frogzmq.client.snapshot import MachineStatus, PeerSnapshot
-from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of, route_type_of
-from frogzmq.core.effects import Effect, Hangup, Send
-from frogzmq.core.events import LinkUp
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.base import Message
-from frogzmq.wire.messages.connections import Bye, Hello
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.client.machines import list_machines
+from frogzmq.fabric.client.snapshot import MachineStatus, PeerSnapshot
+from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of, route_type_of
+from frogzmq.fabric.core.effects import Effect, Hangup, Send
+from frogzmq.fabric.core.events import LinkUp
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.connections import Bye, Hello
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from frogzmq.types import DTYPES, SUPPORTED_REDUCE_OPS, DType, ReduceOp
+from frogzmq.base.types import DTYPES, SUPPORTED_REDUCE_OPS, DType, ReduceOp
 
 SPECIAL = (
     0.0,

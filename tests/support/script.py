@@ -43,17 +43,17 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
-from frogzmq.wire.frames import ChunkHeader, split_seq
-from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages.base import Identity, Message
-from frogzmq.wire.messages.connections import Credit
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.membership import GossipControl
+from frogzmq.base.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
+from frogzmq.fabric.core import effects, events
+from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.frames import ChunkHeader, split_seq
+from frogzmq.fabric.wire.limits import INLINE_BYTES
+from frogzmq.fabric.wire.messages.base import Identity, Message
+from frogzmq.fabric.wire.messages.connections import Credit
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.messages.membership import GossipControl
 
 MAX_STEPS = 100_000
 EFFECT_TEMPLATES: dict[type, str] = {

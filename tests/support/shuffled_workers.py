@@ -7,8 +7,8 @@ With ``pytest --shuffle-workers``, every peer that a ``Fleet`` starts runs this 
 import random
 import time
 
-from frogzmq.daemon.transport.transport import SMALL_CHUNK_BYTES
-from frogzmq.daemon.workers import WorkerThreads
+from frogzmq.fabric.daemon.transport.transport import SMALL_CHUNK_BYTES
+from frogzmq.fabric.daemon.workers import WorkerThreads
 
 PAUSED_FRACTION = 0.25
 MAX_PAUSE_S = 0.004

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from frogzmq.core.connections.sites import MAX_PROBES, PROBE_BYTES, Distance
-from frogzmq.core.events import DistanceMeasured
+from frogzmq.fabric.core.connections.sites import MAX_PROBES, PROBE_BYTES, Distance
+from frogzmq.fabric.core.events import DistanceMeasured
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from itertools import count
 from random import Random
 
-from frogzmq.core import effects, events
-from frogzmq.core.settings import Counters
-from frogzmq.core.store.exchange import ChunkExchange
-from frogzmq.core.store.links import TRAINING_HOLD_S
-from frogzmq.wire import frames
-from frogzmq.wire.content import CUT_BYTES, ChunkRef
-from frogzmq.wire.messages.store import FetchDone
+from frogzmq.fabric.core import effects, events
+from frogzmq.fabric.core.settings import Counters
+from frogzmq.fabric.core.store.exchange import ChunkExchange
+from frogzmq.fabric.core.store.links import TRAINING_HOLD_S
+from frogzmq.fabric.wire import frames
+from frogzmq.fabric.wire.content import CUT_BYTES, ChunkRef
+from frogzmq.fabric.wire.messages.store import FetchDone
 
 CONTENT = "c" * 64
 DISK_S = 0.001

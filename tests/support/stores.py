@@ -6,10 +6,10 @@ import random
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from frogzmq.store import listing
-from frogzmq.store.disk import Store
-from frogzmq.store.listing import FileEntry
-from frogzmq.wire.content import ChunkRef, ContentKind, ContentManifest, build_manifest
+from frogzmq.fabric.store import listing
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.listing import FileEntry
+from frogzmq.fabric.wire.content import ChunkRef, ContentKind, ContentManifest, build_manifest
 
 
 def noise(size: int, seed: object = 0) -> bytes:

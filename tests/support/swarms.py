@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from frogzmq.core.gossip.runtime import Notice
+from frogzmq.fabric.core.gossip.runtime import Notice
 from frogzmq.workbench.simulator.scenario import Links
 from frogzmq.workbench.simulator.swarm import Node, Swarm
 

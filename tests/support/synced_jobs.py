@@ -15,17 +15,17 @@ from support.launches import A, B, C, status
 from support.waiting import DEADLINE_S
 
 from frogzmq.errors import PeerUnreachable
-from frogzmq.programs.output_sync.directory import SyncedDirectory
-from frogzmq.programs.output_sync.exchange import Synchronizer
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.machines import Absence, Cause
-from frogzmq.remote.launcher.records import Records
-from frogzmq.remote.launcher.results import Delivery, Offer
-from frogzmq.remote.project import OTHER_VERSIONS
-from frogzmq.remote.snapshots import Snapshot
-from frogzmq.remote.worker.outputs import Outputs
-from frogzmq.store.disk import Store
-from frogzmq.wire.launch import JobSpec, JobState, Results
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire.launch import JobSpec, JobState, Results
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause
+from frogzmq.fleet.remote.launcher.records import Records
+from frogzmq.fleet.remote.launcher.results import Delivery, Offer
+from frogzmq.fleet.remote.project import OTHER_VERSIONS
+from frogzmq.fleet.remote.snapshots import Snapshot
+from frogzmq.fleet.remote.worker.outputs import Outputs
+from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
+from frogzmq.integrations.programs.output_sync.exchange import Synchronizer
 
 
 def write(root: Path, files: dict[str, str]) -> None:

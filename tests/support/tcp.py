@@ -2,6 +2,6 @@
 
 import pytest
 
-from frogzmq.platform import tcp
+from frogzmq.base.platform import tcp
 
 needs_tcp_statistics = pytest.mark.skipif(not tcp.HAS_STATISTICS, reason="only Linux has TCP statistics")

@@ -141,6 +141,6 @@ def _environment(pid: int) -> dict[str, str]:
     except OSError:
         return {}
     # A peer inherits the environment of the rank that started it, but is not a rank.
-    if b"frogzmq.daemon" in Path(f"/proc/{pid}/cmdline").read_bytes():
+    if b"frogzmq.fabric.daemon" in Path(f"/proc/{pid}/cmdline").read_bytes():
         return {}
     return dict(entry.partition("=")[::2] for entry in data.split("\0"))

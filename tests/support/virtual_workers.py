@@ -25,24 +25,33 @@ from unittest.mock import patch
 from support.faulty_disk import Crash, FaultyDisk
 from support.stores import read_tree, transfer, write_tree
 
+from frogzmq.base.platform.files import remove_tree
 from frogzmq.errors import PeerUnreachable
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.platform.files import remove_tree
-from frogzmq.remote import environments
-from frogzmq.remote.sealing import seal_instruction
-from frogzmq.remote.snapshots import Snapshot, Tree, add_snapshot
-from frogzmq.remote.worker import admission, downloads, exports, job, occupancy, polling, service, storage
-from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.queue import driver
-from frogzmq.remote.worker.records import NAME_CHARS
-from frogzmq.remote.worker.settings import Policy, SettingsFile, worker_dir
-from frogzmq.remote.worker.workspace import Resources
-from frogzmq.store import checkout, importing
-from frogzmq.store.disk import Store
-from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire import launch
-from frogzmq.wire.frames import parse_json
-from frogzmq.wire.launch import JobSpec, JobStatus
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fabric.store import checkout, importing
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.scanning import Scope, scan
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.frames import parse_json
+from frogzmq.fabric.wire.launch import JobSpec, JobStatus
+from frogzmq.fleet.remote import environments
+from frogzmq.fleet.remote.sealing import seal_instruction
+from frogzmq.fleet.remote.snapshots import Snapshot, Tree, add_snapshot
+from frogzmq.fleet.remote.worker import (
+    admission,
+    downloads,
+    exports,
+    job,
+    occupancy,
+    polling,
+    service,
+    storage,
+)
+from frogzmq.fleet.remote.worker.processes import working_dir
+from frogzmq.fleet.remote.worker.queue import driver
+from frogzmq.fleet.remote.worker.records import NAME_CHARS
+from frogzmq.fleet.remote.worker.settings import Policy, SettingsFile, worker_dir
+from frogzmq.fleet.remote.worker.workspace import Resources
 
 Task = Callable[[], None]
 

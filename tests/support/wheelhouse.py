@@ -29,7 +29,10 @@ def _raise_protocol(text: str) -> str:
     return re.sub(r"(?m)^PROTOCOL = (\d+)", lambda match: f"PROTOCOL = {int(match[1]) + 1}", text)
 
 
-NEXT_PROTOCOL: Edits = {"frogzmq/wire/messages/__init__.py": _raise_protocol}
+NEXT_PROTOCOL: Edits = {
+    "frogzmq/fabric/wire/messages/__init__.py": _raise_protocol,
+    "frogzmq/wire/messages/__init__.py": _raise_protocol,
+}
 
 
 def build_wheel(directory: Path, commit: str | None = None, edits: Edits | None = None) -> Path:

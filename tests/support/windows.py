@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from frogzmq.platform.portable import files_posix
+from frogzmq.base.platform.portable import files_posix
 
 STATE_DIR = rf"C:\Users\{'u' * 20}\AppData\Local\frogzmq\{'0' * 16}"  # with the longest name of an account
 _PATH_ARGUMENTS = {

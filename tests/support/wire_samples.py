@@ -8,10 +8,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire import frames, limits, local
-from frogzmq.wire.frames import ChunkHeader
-from frogzmq.wire.messages import (
+from frogzmq.base.types import Digest, GroupId, Role
+from frogzmq.fabric.wire import frames, limits, local
+from frogzmq.fabric.wire.frames import ChunkHeader
+from frogzmq.fabric.wire.messages import (
     PROTOCOL,
     base,
     calls,

@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, JsonValue
 from pydantic.fields import FieldInfo
 
-from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire import limits, local
-from frogzmq.wire.frames import CONTROL, ChunkHeader
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import FINAL, INLINE, NODATA
-from frogzmq.wire.messages.collectives import (
+from frogzmq.base.types import Digest, GroupId, Role
+from frogzmq.fabric.wire import limits, local
+from frogzmq.fabric.wire.frames import CONTROL, ChunkHeader
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA
+from frogzmq.fabric.wire.messages.collectives import (
     Consumed,
     ConsumedWithDigest,
     Explain,
@@ -32,7 +32,7 @@ from frogzmq.wire.messages.collectives import (
     Ready,
     Result,
 )
-from frogzmq.wire.messages.point_to_point import (
+from frogzmq.fabric.wire.messages.point_to_point import (
     InlineMessagesRead,
     MessageArrived,
     MessageBytes,
@@ -42,8 +42,13 @@ from frogzmq.wire.messages.point_to_point import (
     ReceiveMessage,
     SendMessage,
 )
-from frogzmq.wire.messages.session import Lease, LeaseReply, ReleaseLease
-from frogzmq.wire.messages.store import ChunkConsumed, FetchedFragment, OfferedChunkRequest, OfferedFragment
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, ReleaseLease
+from frogzmq.fabric.wire.messages.store import (
+    ChunkConsumed,
+    FetchedFragment,
+    OfferedChunkRequest,
+    OfferedFragment,
+)
 
 TEXT = st.characters(codec="utf-8")
 JSON_VALUES = st.recursive(

@@ -23,10 +23,10 @@ from support.stores import write_tree
 from support.virtual_workers import Launcher, VirtualWorker, World
 
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.remote.worker import storage
-from frogzmq.remote.worker.records import NAME_CHARS
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, JobState, JobStatus, Share
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobSpec, JobState, JobStatus, Share
+from frogzmq.fleet.remote.worker import storage
+from frogzmq.fleet.remote.worker.records import NAME_CHARS
 
 KEPT_JOBS = 2
 CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "return_to_cache", "take", "accept")

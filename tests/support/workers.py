@@ -26,17 +26,17 @@ from support.fleet import Fleet, PeerProcess, _environment
 from support.ports import free_port
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.client.calls import RemoteCalls
 from frogzmq.errors import PeerUnreachable
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.remote.channel import WorkerChannel
-from frogzmq.remote.sealing import seal_instruction
-from frogzmq.remote.worker.records import NAME_CHARS
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobSpec, JobState, JobStatus
+from frogzmq.fabric.client.calls import RemoteCalls
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHosts
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobSpec, JobState, JobStatus
+from frogzmq.fleet.remote.channel import WorkerChannel
+from frogzmq.fleet.remote.sealing import seal_instruction
+from frogzmq.fleet.remote.worker.records import NAME_CHARS
 
 
 class Machine:
@@ -95,9 +95,8 @@ class Machine:
             before: Python statements to run in its process first.
         """
         if accelerators is not None:
-            before += (
-                f"\nimport frogzmq.remote.accelerators as module; module.count = lambda env: {accelerators}"
-            )
+            before += "\nimport frogzmq.fleet.remote.accelerators as module"
+            before += f"\nmodule.count = lambda env: {accelerators}"
         code = f"{before}\nfrom frogzmq.cli.main import app\napp(prog_name='frogzmq')"
         with self.worker_log.open("ab") as log:
             self.worker = subprocess.Popen(

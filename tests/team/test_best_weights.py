@@ -11,8 +11,8 @@ from support.members import note
 from torch import nn
 
 import frogzmq
-from frogzmq.client.progress import progress
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.client.progress import progress
 
 DATA = torch.ones(14, 1)  # an epoch has three steps of four samples, and one of two
 

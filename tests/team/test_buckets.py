@@ -10,11 +10,11 @@ import torch
 from support import teams
 from torch import nn
 
+from frogzmq.backend.tensors.conversion import as_bytes
 from frogzmq.team.gradients import replica
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.member import TeamMember
 from frogzmq.team.state.shared import SharedState
-from frogzmq.tensors.conversion import as_bytes
 
 
 @pytest.mark.parametrize(("width", "quantized", "count"), [(64, False, 1), (640, False, 4), (640, True, 1)])

@@ -27,11 +27,11 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from frogzmq import Checkpoint, ConfigError, DeadlineExceeded, IntegrityError
-from frogzmq.platform import files as platform_files
+from frogzmq.base.platform import files as platform_files
+from frogzmq.fabric.wire.team import METADATA_KEY, Position, StateManifest
 from frogzmq.team.state.checkpoint.dcp import restore_keys
 from frogzmq.team.state.checkpoint.resume import seal
 from frogzmq.team.state.content import Assembly, Content
-from frogzmq.wire.team import METADATA_KEY, Position, StateManifest
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:torch.distributed is")]
 FORMAT_1 = Path(__file__).parent / "checkpoint-format-1"  # both were written by a Team of release fedf5f8

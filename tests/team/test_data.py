@@ -22,8 +22,9 @@ import torch
 from support.waiting import wait_until
 from torch.utils import data
 
+from frogzmq.base.platform import processes
 from frogzmq.errors import ConfigError
-from frogzmq.platform import processes
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.team.data import sandbox
 from frogzmq.team.data.base import BatchRequest
 from frogzmq.team.data.fingerprints import fingerprint
@@ -32,7 +33,6 @@ from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, isolated_generators, seed_generators
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.protocol.events import LoadingChanged
-from frogzmq.wire.team import UNBOUNDED_END, Position
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 

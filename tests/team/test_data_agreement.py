@@ -13,12 +13,12 @@ import torch
 from support.members import note
 
 from frogzmq import Team
+from frogzmq.fabric.wire.team import Setup
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.data.labels import encode_labels
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.protocol.samples import LIKELY_CAUSES, NOT_COMPARED, have_same_samples
 from frogzmq.team.protocol.setups import make_setup
-from frogzmq.wire.team import Setup
 
 pytestmark = pytest.mark.torch
 

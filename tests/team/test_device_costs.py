@@ -16,12 +16,12 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from frogzmq import Team
-from frogzmq.client.group import GroupHandle
+from frogzmq.backend.tensors import packing
+from frogzmq.base.types import OpKind
+from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.team.context import current_context, use_context
 from frogzmq.team.division import Division
 from frogzmq.team.gradients import replica
-from frogzmq.tensors import packing
-from frogzmq.types import OpKind
 
 pytestmark = [pytest.mark.integration, device.required]
 

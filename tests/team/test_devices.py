@@ -23,16 +23,16 @@ from support.waiting import wait_until
 from torch import nn
 
 from frogzmq import Checkpoint, Team
-from frogzmq.client.handles import Handle
+from frogzmq.backend.tensors import packing
+from frogzmq.backend.tensors.accelerator import accelerator_of
+from frogzmq.backend.tensors.staging import ProducerStreams, overwrite
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.client.handles import Handle
+from frogzmq.fabric.wire.team import Position
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.gradients import exchange, replica
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
-from frogzmq.tensors import packing
-from frogzmq.tensors.accelerator import accelerator_of
-from frogzmq.tensors.staging import ProducerStreams, overwrite
-from frogzmq.wire.team import Position
 
 pytestmark = [pytest.mark.integration, device.required]
 ROWS = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, Performance
 from frogzmq.team import schedule
 from frogzmq.team.gradients.speedup import slow_member
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.planner import REMEASURE_TIME_FRACTION, PiecePlanner, SharePlanner
 from frogzmq.team.schedule import Pace
-from frogzmq.wire.messages.heartbeats import Heartbeat, Performance
 
 DISK_BOUND = Pace(speed=100.0, fixed_s=1.0, micro_batch_size=8)
 PACES = st.builds(Pace, st.floats(0.5, 50), st.just(0.0) | st.floats(0.01, 4), st.integers(1, 5))

@@ -16,12 +16,12 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from frogzmq import Checkpoint, ConfigError, Team
+from frogzmq.backend.tensors import digests
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.protocol.setups import differences, frozen_fields, make_setup
 from frogzmq.team.state import frozen
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
-from frogzmq.tensors import digests
-from frogzmq.wire.team import Position
 
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 BASE = {"0.weight", "0.bias", "1.weight", "1.bias", "2.weight", "2.bias"}

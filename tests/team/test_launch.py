@@ -18,15 +18,15 @@ from support.memory_session import MemorySession
 from support.peek_samples import complete_snapshot
 from support.waiting import HOUR_S
 
-from frogzmq.keys.invitations import read_invitation
-from frogzmq.platform import processes
-from frogzmq.runtime.schedulers import slurm_task
+from frogzmq.base.platform import processes
+from frogzmq.fabric.keys.invitations import read_invitation
+from frogzmq.fabric.runtime.schedulers import slurm_task
+from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.team.launch import slurm, store
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.launch.names import TeamName, team_name
 from frogzmq.team.launch.store import LauncherStore
 from frogzmq.team.protocol.requirements import AnnouncedMachines
-from frogzmq.wire.messages.base import Identity
 
 pytestmark = pytest.mark.torch
 

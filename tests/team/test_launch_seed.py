@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from frogzmq import Team
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.config import LAUNCH_VARIABLE
-from frogzmq.local_launcher import launcher
-from frogzmq.programs.hooks import Hooks
-from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.config import LAUNCH_VARIABLE
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fleet.local import launcher
+from frogzmq.integrations.programs.hooks import Hooks
 
 pytestmark = pytest.mark.torch
 

@@ -22,9 +22,9 @@ from support.members import Members, crash, note
 from support.scripted import hold
 from torch.utils.data import default_collate
 
-from frogzmq.config import WORKER_JOB_VARIABLE
-from frogzmq.local_launcher.queries import needs_other_machines
-from frogzmq.remote.worker.processes import stop_team
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE
+from frogzmq.fleet.local.queries import needs_other_machines
+from frogzmq.fleet.remote.worker.processes import stop_team
 
 
 def train_with_stuck_loader(is_stuck):

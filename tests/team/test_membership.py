@@ -8,14 +8,8 @@ from typing import Any
 
 import pytest
 
-from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting
-from frogzmq.team.protocol.events import MemberInfo, View
-from frogzmq.team.protocol.requirements import AnnouncedMachines, MachineRange
-from frogzmq.team.protocol.roster import Roster
-from frogzmq.team.protocol.setups import SetupRegistry
-from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import (
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.heartbeats import (
     Envelope,
     Experiment,
     Heartbeat,
@@ -25,7 +19,13 @@ from frogzmq.wire.messages.heartbeats import (
     Status,
     TeamPhase,
 )
-from frogzmq.wire.team import Setup
+from frogzmq.fabric.wire.team import Setup
+from frogzmq.team.protocol.agreement import Agreement, CatchUp, KeepWaiting
+from frogzmq.team.protocol.events import MemberInfo, View
+from frogzmq.team.protocol.requirements import AnnouncedMachines, MachineRange
+from frogzmq.team.protocol.roster import Roster
+from frogzmq.team.protocol.setups import SetupRegistry
+from frogzmq.team.protocol.timeouts import Timeouts
 
 NOW = 100.0
 DIGITS = Setup(settings={"dataset": "digits"})

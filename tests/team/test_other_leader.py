@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from support.loops import BATCH, ROWS, Trainer
 
-from frogzmq.config import WORKER_JOB_VARIABLE
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE
 from frogzmq.team.leaders import OtherLeader
 
 

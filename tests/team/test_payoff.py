@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS, Payoff, Timing
-from frogzmq.wire.messages.heartbeats import Heartbeat
 
 PIECES = [2] * 12
 SMALL = GradientSize(1000, 32)

@@ -19,10 +19,10 @@ from torch import nn
 from frogzmq import Checkpoint, ConfigError, Team
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.protocol.setups import MeanScale, differences, frozen_fields, make_setup
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
-from frogzmq.wire.team import Position, Setup
 
 pytestmark = [pytest.mark.integration, pytest.mark.ecosystem]  # the first tier runs without bitsandbytes
 

@@ -14,10 +14,10 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import frogzmq
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.config import LAUNCH_VARIABLE
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.config import LAUNCH_VARIABLE
+from frogzmq.fabric.store.checkpoints import PREVIOUS_SUFFIX, CheckpointFiles
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.store.checkpoints import PREVIOUS_SUFFIX, CheckpointFiles
 from frogzmq.team.state.checkpoint import finishing
 from frogzmq.team.state.checkpoint.resume import read_saved_run
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.client.launches import LaunchInfo
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.wire.messages.heartbeats import Experiment
+from frogzmq.fabric.wire.runs import CheckpointRecord, RunChoice
+from frogzmq.fabric.wire.team import Setup
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.state.checkpoint.choice import DirectoryChoice
 from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
-from frogzmq.wire.messages.heartbeats import Experiment
-from frogzmq.wire.runs import CheckpointRecord, RunChoice
-from frogzmq.wire.team import Setup
 
 BEGIN, CONTINUE, RESTORE = Action.BEGIN, Action.CONTINUE, Action.RESTORE
 

@@ -7,8 +7,8 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.team import schedule
-from frogzmq.wire.team import UNBOUNDED_END, Position
 
 
 def test_local_batch_sizes_are_proportional_to_speed() -> None:

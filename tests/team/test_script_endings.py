@@ -9,7 +9,7 @@ import sys
 import pytest
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.store.checkpoints import PREVIOUS_SUFFIX
+from frogzmq.fabric.store.checkpoints import PREVIOUS_SUFFIX
 from frogzmq.team.state.checkpoint.resume import read_saved_run
 
 pytestmark = pytest.mark.integration

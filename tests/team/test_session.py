@@ -10,8 +10,8 @@ from support.ranks import machine_dirs
 from support.waiting import HOUR_S
 
 from frogzmq.errors import FrogError
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 from frogzmq.team.session import TeamSession
-from frogzmq.wire.messages.jobs import JobJoin
 
 pytestmark = pytest.mark.torch
 

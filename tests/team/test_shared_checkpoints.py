@@ -14,12 +14,12 @@ from support.faulty_disk import FaultyDisk, crashes
 from support.hosts import on_host
 
 from frogzmq import Checkpoint
-from frogzmq.platform import files
-from frogzmq.store import checkpoints
-from frogzmq.store.checkpoints import CheckpointFiles
-from frogzmq.store.disk import Store
+from frogzmq.base.platform import files
+from frogzmq.fabric.store import checkpoints
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.state.content import Content
-from frogzmq.wire.team import Position
 
 pytestmark = pytest.mark.torch
 

@@ -12,12 +12,12 @@ from torch import nn
 from torch.optim import lr_scheduler as lrs
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import METADATA_KEY, Position
 from frogzmq.team.protocol import setups
 from frogzmq.team.setup.fields import config_changes, config_settings
 from frogzmq.team.state.checkpoint.resume import seal
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
-from frogzmq.wire.team import METADATA_KEY, Position
 
 
 def linear_decay(step, *, total):

@@ -9,6 +9,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team import schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.data.batching import Batcher
@@ -19,8 +21,6 @@ from frogzmq.team.gradients.speedup import SpeedupMeter, slow_member
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.planner import PiecePlanner
-from frogzmq.wire.messages.heartbeats import Heartbeat
-from frogzmq.wire.team import StepReport
 
 
 class Samples:

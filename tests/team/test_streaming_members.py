@@ -11,13 +11,13 @@ from support.loops import ROWS, Step, Trainer, check_equals_single_process, chec
 from support.members import note
 from support.scripted import current_member
 
-from frogzmq.client.progress import progress
+from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.wire.team import StepReport, StreamingPace
 from frogzmq.team import loop, schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.gradients import timing
 from frogzmq.team.gradients.timing import StepTimer, reported_paces
 from frogzmq.team.schedule import Pace
-from frogzmq.wire.team import StepReport, StreamingPace
 
 pytestmark = pytest.mark.torch
 

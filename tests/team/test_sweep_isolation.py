@@ -15,12 +15,17 @@ from torch import nn
 from frogzmq import Checkpoint, ConfigError, Team
 from frogzmq.backend.rendezvous import init_method
 from frogzmq.backend.rendezvous.torchrun import job_of
-from frogzmq.client.jobs import qualify_job_name, validate_job_name
-from frogzmq.config import JOB_OUTPUT_VARIABLE, QUEUED_JOB_VARIABLE, SWEEP_LINE_VARIABLE, unknown_variables
 from frogzmq.diloco import DiLoCo
-from frogzmq.store import checkpoint_owner
-from frogzmq.store.checkpoint_owner import OWNER_FILE
-from frogzmq.store.checkpoints import KEPT_CHECKPOINTS, CheckpointFiles
+from frogzmq.fabric.client.jobs import qualify_job_name, validate_job_name
+from frogzmq.fabric.config import (
+    JOB_OUTPUT_VARIABLE,
+    QUEUED_JOB_VARIABLE,
+    SWEEP_LINE_VARIABLE,
+    unknown_variables,
+)
+from frogzmq.fabric.store import checkpoint_owner
+from frogzmq.fabric.store.checkpoint_owner import OWNER_FILE
+from frogzmq.fabric.store.checkpoints import KEPT_CHECKPOINTS, CheckpointFiles
 
 pytestmark = [
     pytest.mark.usefixtures("in_process"),

@@ -11,7 +11,16 @@ from support.peernet import identity
 
 from frogzmq import diloco
 from frogzmq.algorithms.diloco.settings import OuterSettings
-from frogzmq.client.script import MAX_NAMED_MACHINES, describe_difference
+from frogzmq.fabric.client.script import MAX_NAMED_MACHINES, describe_difference
+from frogzmq.fabric.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
+from frogzmq.fabric.wire.messages.heartbeats import (
+    Experiment,
+    Heartbeat,
+    Performance,
+    Progress,
+    Status,
+    TeamPhase,
+)
 from frogzmq.team.data.batching import MAX_PIECES, MAX_PIECES_PER_MEMBER, Batcher
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.agreement import Agreement
@@ -22,8 +31,6 @@ from frogzmq.team.protocol.requirements import MIN_WORKING_MACHINES, MachineRang
 from frogzmq.team.protocol.roster import Roster
 from frogzmq.team.protocol.setups import SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
-from frogzmq.wire.messages.heartbeats import Experiment, Heartbeat, Performance, Progress, Status, TeamPhase
 
 
 def members(count, **parts):

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from frogzmq.fabric.wire.limits import TEAM_METRICS_BYTES
+from frogzmq.fabric.wire.team import LoggedMetrics, MetricTotal, Reduction
 from frogzmq.team.metrics import MetricLog
 from frogzmq.team.totals import deviation_of, mean_of, reduce_totals
-from frogzmq.wire.limits import TEAM_METRICS_BYTES
-from frogzmq.wire.team import LoggedMetrics, MetricTotal, Reduction
 
 
 def statistics(values):

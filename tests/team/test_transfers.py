@@ -23,8 +23,8 @@ from support.teams import ENDLESS, stop_once_joined
 from torch import nn
 
 import frogzmq
-from frogzmq.client.store import StoreClient
-from frogzmq.tensors.digests import tensor_digest
+from frogzmq.backend.tensors.digests import tensor_digest
+from frogzmq.fabric.client.store import StoreClient
 
 pytestmark = pytest.mark.integration
 

@@ -24,12 +24,12 @@ if __name__ == "__main__":
         import atheris
 
         with atheris.instrument_imports(include=["frogzmq"]):
-            importlib.import_module("frogzmq.wire.local")
+            importlib.import_module("frogzmq.fabric.wire.local")
 
 from support.wire_samples import VECTORS, encode_datagrams
 
 from frogzmq.errors import WireError
-from frogzmq.wire import frames, local
+from frogzmq.fabric.wire import frames, local
 
 LOCAL = 0
 PEER = 1

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from support.wire_samples import CHUNK
 
+from frogzmq.base.types import Role
 from frogzmq.errors import WireError
-from frogzmq.types import Role
-from frogzmq.wire import limits
-from frogzmq.wire.blocks import (
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.blocks import (
     BLOCK_BYTES,
     SPARSE_WIDTH,
     SparseChunk,
@@ -15,7 +15,7 @@ from frogzmq.wire.blocks import (
     encode_sparse,
     split_blocks,
 )
-from frogzmq.wire.frames import decode_payload, encode_chunk
+from frogzmq.fabric.wire.frames import decode_payload, encode_chunk
 
 DATA = np.random.default_rng(0).standard_normal(30_000).astype("<f4").tobytes()
 BLOCKS = split_blocks(memoryview(DATA))

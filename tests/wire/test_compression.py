@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.errors import WireError
-from frogzmq.wire.floats import WIDTHS, compress_floats, decompress_floats
+from frogzmq.fabric.wire.floats import WIDTHS, compress_floats, decompress_floats
 
 
 def noise(dtype: str, count: int = 20_000) -> bytes:

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from frogzmq.base.types import DTYPES, SEGMENTED, SPLIT, Descriptor, OpKind, ReduceOp, dtype_of
 from frogzmq.errors import WireError
-from frogzmq.types import DTYPES, SEGMENTED, SPLIT, Descriptor, OpKind, ReduceOp, dtype_of
-from frogzmq.wire import limits
-from frogzmq.wire.descriptors import decode_descriptor
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.descriptors import decode_descriptor
 
 plain = st.builds(
     Descriptor,

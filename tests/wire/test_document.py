@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 from pathlib import Path
 
-from frogzmq.wire import frames, limits, local
+from frogzmq.fabric.wire import frames, limits, local
 
 ROOT = Path(__file__).resolve().parents[2]
 _spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "generate" / "wiredoc.py")

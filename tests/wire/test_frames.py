@@ -11,17 +11,17 @@ from support import wire_strategies as ws
 from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, IDENTITY, PAYLOAD
 
 from frogzmq.errors import VersionMismatch, WireError
-from frogzmq.wire import frames, limits
-from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
-from frogzmq.wire.messages import PROTOCOL, heartbeats
-from frogzmq.wire.messages.base import Control, Identity, Message
-from frogzmq.wire.messages.groups import Loss
-from frogzmq.wire.messages.heartbeats import Heartbeat
-from frogzmq.wire.messages.jobs import Participant, ParticipantState, RoundPropose
-from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
-from frogzmq.wire.messages.membership import Alive, GossipControl, Probe, TableId
-from frogzmq.wire.messages.pairing import HostRecord, HostRecords, Introduction
-from frogzmq.wire.messages.store import Availability, Holding
+from frogzmq.fabric.wire import frames, limits
+from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
+from frogzmq.fabric.wire.messages import PROTOCOL, heartbeats
+from frogzmq.fabric.wire.messages.base import Control, Identity, Message
+from frogzmq.fabric.wire.messages.groups import Loss
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
+from frogzmq.fabric.wire.messages.jobs import Participant, ParticipantState, RoundPropose
+from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
+from frogzmq.fabric.wire.messages.membership import Alive, GossipControl, Probe, TableId
+from frogzmq.fabric.wire.messages.pairing import HostRecord, HostRecords, Introduction
+from frogzmq.fabric.wire.messages.store import Availability, Holding
 
 HEADER = frames.encode_chunk(CHUNK)
 OFFSETS = {

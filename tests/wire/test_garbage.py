@@ -16,11 +16,11 @@ from support import wire_strategies as ws
 from support.wire_samples import encode_datagrams
 
 from frogzmq.errors import WireError
-from frogzmq.wire import frames, local
-from frogzmq.wire.frames import ChunkHeader
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import Message
-from frogzmq.wire.messages.monitoring import Peek
+from frogzmq.fabric.wire import frames, local
+from frogzmq.fabric.wire.frames import ChunkHeader
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.monitoring import Peek
 
 FUZZ = Path(__file__).with_name("fuzz_frames.py")
 _spec = importlib.util.spec_from_file_location("fuzz_frames", FUZZ)

@@ -12,13 +12,13 @@ from support import wire_strategies as ws
 from support.wire_samples import DESCRIPTOR, LOCAL_MESSAGES, PAYLOAD, encode_datagrams
 
 from frogzmq.errors import VersionMismatch, WireError
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages import PROTOCOL, base
-from frogzmq.wire.messages.collectives import Freed, Post, Result
-from frogzmq.wire.messages.groups import JoinGroup, LocalJoin, LocalJoined
-from frogzmq.wire.messages.monitoring import PeekReply
-from frogzmq.wire.messages.point_to_point import ANY_SOURCE
-from frogzmq.wire.messages.session import LocalHello, LocalWelcome
+from frogzmq.fabric.wire import limits, local
+from frogzmq.fabric.wire.messages import PROTOCOL, base
+from frogzmq.fabric.wire.messages.collectives import Freed, Post, Result
+from frogzmq.fabric.wire.messages.groups import JoinGroup, LocalJoin, LocalJoined
+from frogzmq.fabric.wire.messages.monitoring import PeekReply
+from frogzmq.fabric.wire.messages.point_to_point import ANY_SOURCE
+from frogzmq.fabric.wire.messages.session import LocalHello, LocalWelcome
 
 SIZE = len(PAYLOAD)
 INLINE = base.INLINE

@@ -1,4 +1,4 @@
-"""The event stream reference matches ``frogzmq.wire.published``, and its example runs."""
+"""The event stream reference matches ``frogzmq.fabric.wire.published``, and its example runs."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from support.fleet import Fleet
 
-from frogzmq.platform import PORTABLE
-from frogzmq.wire import published
+from frogzmq.base.platform import PORTABLE
+from frogzmq.fabric.wire import published
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "reference" / "events.md"

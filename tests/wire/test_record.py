@@ -11,11 +11,11 @@ from typing import Annotated, NamedTuple, TypedDict
 import pytest
 from pydantic import Field, create_model
 
-from frogzmq.remote import channel
-from frogzmq.wire import content, launch, limits, published, reports, team
-from frogzmq.wire.messages import connections, heartbeats, jobs
-from frogzmq.wire.messages.base import U32, U63, Flags, WireModel
-from frogzmq.wire.messages.point_to_point import RankNumber
+from frogzmq.fabric.wire import content, launch, limits, published, reports, team
+from frogzmq.fabric.wire.messages import connections, heartbeats, jobs
+from frogzmq.fabric.wire.messages.base import U32, U63, Flags, WireModel
+from frogzmq.fabric.wire.messages.point_to_point import RankNumber
+from frogzmq.fleet.remote import channel
 
 ROOT = Path(__file__).resolve().parents[2]
 _spec = importlib.util.spec_from_file_location("wirerecord", ROOT / "tools" / "generate" / "wirerecord.py")
@@ -42,7 +42,7 @@ def record(tmp_path, current):
 
 
 def lines_of(cls):
-    cls.__module__ = "frogzmq.wire.example"
+    cls.__module__ = "frogzmq.fabric.wire.example"
     cls.__name__ = "Example"
     description = wirerecord.Description()
     description.add_class(cls)
@@ -92,7 +92,9 @@ def test_constants_and_keys_of_plain_dicts_are_reported(sources, record, monkeyp
 def test_a_new_message_class_is_found_outside_the_wire_package(sources, monkeypatch):
     added = model(x=(int, 0))
     monkeypatch.setattr(channel, "Added", added, raising=False)
-    assert added in wirerecord.find_messages(sources | {"remote.channel": "class Added(MetricsModel): ..."})
+    assert added in wirerecord.find_messages(
+        sources | {"fleet.remote.channel": "class Added(MetricsModel): ..."}
+    )
 
 
 def test_payloads_without_a_model_are_recorded(current):

@@ -6,10 +6,10 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from support.wire_samples import CHUNK, CONTROLS, LOCAL_MESSAGES, PAYLOAD, VECTORS, encode_datagrams, vectors
 
-from frogzmq.daemon.transport.aes_chunks import AesChunk, Encryption, LinkKey
-from frogzmq.wire import frames, local
-from frogzmq.wire.frames import CHUNK_KIND, RELAY_KIND
-from frogzmq.wire.messages.base import Message
+from frogzmq.fabric.daemon.transport.aes_chunks import AesChunk, Encryption, LinkKey
+from frogzmq.fabric.wire import frames, local
+from frogzmq.fabric.wire.frames import CHUNK_KIND, RELAY_KIND
+from frogzmq.fabric.wire.messages.base import Message
 
 HINT = "The wire format changed. If intended, increment PROTOCOL and run tools/generate/wirevectors.py."
 

@@ -19,10 +19,10 @@ from statistics import mean, median, stdev
 
 from playwright.sync_api import Page, sync_playwright
 
+from frogzmq.base.platform.network import free_port
+from frogzmq.base.platform.probes import cpu_seconds
+from frogzmq.base.platform.processes import descendants_of
 from frogzmq.cli.monitor.web import serve
-from frogzmq.platform.network import free_port
-from frogzmq.platform.probes import cpu_seconds
-from frogzmq.platform.processes import descendants_of
 from frogzmq.workbench.bench.launch import Ranks
 from frogzmq.workbench.bench.spec import RankLayout
 

@@ -25,8 +25,8 @@ from pathlib import Path
 import psutil
 from store_bench import FROGZMQ, Machine, output_of, start_worker, wait_until, wait_until_connected
 
-from frogzmq.keys.keys import load_or_create
-from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 
 COMMAND_RUNS = 3
 SETTLE_S = 3.0  # before CPU use is measured

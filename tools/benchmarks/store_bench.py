@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from frogzmq.platform.processes import terminate
+from frogzmq.base.platform.processes import terminate
 from frogzmq.workbench.lab import namespaces
 
 MACHINES = 4

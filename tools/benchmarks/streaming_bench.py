@@ -115,7 +115,7 @@ def largest_difference(first, second):
 
 def throttle_reads(seconds_per_byte):
     """Make each read take at least as long as it would on a disk of this speed."""
-    from frogzmq.platform import files
+    from frogzmq.base.platform import files
 
     def read_into(fd, buffer, offset, read=files.read_into):
         started = time.perf_counter()

@@ -14,7 +14,7 @@ from subprocess import TimeoutExpired
 
 from comparison_records import STEP_PREFIX, Plan, Run, Step
 
-from frogzmq.memory.arena import arena_directories, remove_stale_arena
+from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Layout, load_layout

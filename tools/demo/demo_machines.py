@@ -13,9 +13,9 @@ from collections.abc import Callable
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-from frogzmq.core.connections.contact import State
-from frogzmq.keys import keys
-from frogzmq.platform.network import free_port
+from frogzmq.base.platform.network import free_port
+from frogzmq.fabric.core.connections.contact import State
+from frogzmq.fabric.keys import keys
 from frogzmq.workbench.bench.probes import query_peer
 from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
@@ -82,7 +82,7 @@ class Machines:
                 f'name = "{NAMES[host]}"\nbind = "{addresses[host]}"\nport = {port}\nbulk_port = 0\n'
                 f'peers = {others}\ndiscover = false\narena_dir = "arena"\n'
             )
-            command = [sys.executable, "-m", "frogzmq.daemon"]
+            command = [sys.executable, "-m", "frogzmq.fabric.daemon"]
             with open(self._log_path(host), "ab") as log:
                 peer = subprocess.Popen(
                     self.lab.command(host, command) if self.lab else command,

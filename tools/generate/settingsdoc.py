@@ -15,7 +15,7 @@ from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 from wiredoc import docs_of, table, write_or_check
 
-from frogzmq import config
+from frogzmq.fabric import config
 from frogzmq.workbench.lab import layout
 from frogzmq.workbench.simulator import scenario
 

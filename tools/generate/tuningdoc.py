@@ -11,7 +11,7 @@ from pathlib import Path
 
 from wiredoc import table, write_or_check
 
-from frogzmq.compat import tomllib
+from frogzmq.base.compat import tomllib
 
 SOURCE = Path(__file__).resolve().with_name("tuning.toml")
 TARGET = SOURCE.parents[2] / "docs" / "reference" / "tuning.md"

@@ -1,4 +1,4 @@
-"""Generate ``docs/reference/protocol.md`` from the models, layouts and limits in ``frogzmq.wire``.
+"""Generate ``docs/reference/protocol.md`` from the models, layouts and limits in ``frogzmq.fabric.wire``.
 
 ``python tools/generate/wiredoc.py`` writes the file. ``--check`` only checks that it is up to date.
 """
@@ -21,23 +21,24 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from frogzmq.wire import blocks, frames, limits, local, messages
-from frogzmq.wire.frames import CHUNK_KIND, ChunkHeader
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupOptions, Loss, Member
-from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatPart
-from frogzmq.wire.messages.jobs import Participant, RoundParticipant
-from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOutcome
-from frogzmq.wire.messages.monitoring import MetricUpdate
-from frogzmq.wire.messages.pairing import HostRecord
-from frogzmq.wire.messages.stopping import StoppingMember
-from frogzmq.wire.messages.store import Holding
+from frogzmq.fabric.wire import blocks, frames, limits, local, messages
+from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import GroupOptions, Loss, Member
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatPart
+from frogzmq.fabric.wire.messages.jobs import Participant, RoundParticipant
+from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOutcome
+from frogzmq.fabric.wire.messages.monitoring import MetricUpdate
+from frogzmq.fabric.wire.messages.pairing import HostRecord
+from frogzmq.fabric.wire.messages.stopping import StoppingMember
+from frogzmq.fabric.wire.messages.store import Holding
 
 TARGET = Path(__file__).resolve().parents[2] / "docs" / "reference" / "protocol.md"
 CODES = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
 INTRO = f"""# Wire protocol, version {messages.PROTOCOL}
 
-This page is generated from `frogzmq/wire/` by `python tools/generate/wiredoc.py`. Edit the source instead.
+This page is generated from `frogzmq/fabric/wire/` by `python tools/generate/wiredoc.py`. Edit the source
+instead.
 
 frogzmq has two protocols, which share one version number. The [peer-to-peer protocol](#peer-to-peer) runs
 over ZeroMQ between machines. The [rank-to-peer protocol](#rank-to-peer) runs over a local socket

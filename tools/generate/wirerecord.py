@@ -29,7 +29,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 from pydantic import BaseModel, JsonValue
 from pydantic.fields import FieldInfo
 
-from frogzmq.wire import messages
+from frogzmq.fabric.wire import messages
 
 ROOT = Path(__file__).resolve().parents[2]
 RECORD = ROOT / "tests" / "wire" / "record.txt"
@@ -38,23 +38,23 @@ RECORD = ROOT / "tests" / "wire" / "record.txt"
 
 # Their models are settings and files that stay on one machine, or belong to the testbed.
 NOT_MESSAGES = (
-    "client.snapshot",  # reads "the peer's status", which is recorded below
-    "config",
-    "fleet.*",
-    "keys.known_hosts",
-    "remote.*.records",
-    "remote.launcher.history",
-    "remote.worker.queue.*",
-    "remote.worker.settings",
+    "fabric.client.snapshot",  # reads "the peer's status", which is recorded below
+    "fabric.config",
+    "fleet.install.*",
+    "fabric.keys.known_hosts",
+    "fleet.remote.*.records",
+    "fleet.remote.launcher.history",
+    "fleet.remote.worker.queue.*",
+    "fleet.remote.worker.settings",
     "workbench.*",
 )
 # All of their data classes, enums and constants are part of the protocol.
-FORMAT_MODULES = ("wire.*", "types", "digests", "store.listing")
+FORMAT_MODULES = ("fabric.wire.*", "base.types", "base.digests", "fabric.store.listing")
 # These constants in FORMAT_MODULES affect only the process that uses them.
 TUNING = re.compile(r"wire\.floats\.(?!BYTE_PLANES)|types\.(?!DTYPES)")
 # Payloads that are plain dicts. The record has the keys of all dicts that are written out in their modules.
 UNTYPED = {
-    "the peer's status": ("core.*", "daemon.*", "memory.*"),
+    "the peer's status": ("fabric.core.*", "fabric.daemon.*", "fabric.memory.*"),
     "rendezvous records": ("backend.rendezvous.*", "backend.reconfigure"),
     "the tree of a state": ("team.state.content",),
     "a team's state": ("team.state.shared", "algorithms.diloco.state"),
@@ -62,12 +62,12 @@ UNTYPED = {
 }
 # Single layouts and type aliases in other modules.
 OTHER_FORMATS = (
-    "local_launcher.launcher.RankOutcome",
-    "keys.keys.TOKEN_PREFIX",
-    "platform.portable.local_socket_handshake._GREETING",
-    "platform.portable.local_socket_stream._LENGTH",
-    "remote.channel.SERVICE",
-    "remote.sealing.SALT_BYTES",
+    "fleet.local.launcher.RankOutcome",
+    "fabric.keys.keys.TOKEN_PREFIX",
+    "base.platform.portable.local_socket_handshake._GREETING",
+    "base.platform.portable.local_socket_stream._LENGTH",
+    "fleet.remote.channel.SERVICE",
+    "fleet.remote.sealing.SALT_BYTES",
 )
 
 HASH_CONTEXT = re.compile(r'"(frogzmq \d{4} v\d+ [^"]*)"')
@@ -76,7 +76,7 @@ FIELD_SETTINGS = ("alias", "validation_alias", "serialization_alias", "discrimin
 
 ADVICE = """\
 Processes with the old and the new format cannot work together. Either undo the change, or:
-1. Raise PROTOCOL in frogzmq/wire/messages/__init__.py.
+1. Raise PROTOCOL in frogzmq/fabric/wire/messages/__init__.py, and its copy in frogzmq/wire/messages/.
 2. Run wirerecord.py, wirevectors.py and wiredoc.py in tools/generate/ with python.
 3. Add the new protocol to CHANGELOG.md and to the table of formats in docs/development/compatibility.md.
 If nothing that is sent has changed, as after renaming a class, edit tests/wire/record.txt by hand instead."""
@@ -85,6 +85,11 @@ If nothing that is sent has changed, as after renaming a class, edit tests/wire/
 # ------------------------------------------------------------------ finding the messages
 def _matches(module: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(module, pattern) for pattern in patterns)
+
+
+def _short_name(name: str) -> str:
+    """Return a name as the record has it, without the packages that only group others."""
+    return re.sub(r"^(base|fabric|fleet)\.", "", name)
 
 
 def _import(module: str) -> types.ModuleType:
@@ -140,8 +145,8 @@ def _constants(module: str, source: str) -> Iterator[tuple[str, object]]:
                 value = getattr(_import(module), name)
                 is_type = get_origin(value) or isinstance(value, typing.TypeVar | typing.ParamSpec)
                 is_table = name.startswith("_") and not isinstance(value, int | bytes | struct.Struct)
-                if not (is_type or is_table or TUNING.match(f"{module}.{name}")):
-                    yield ".".join([*module.split(".")[:2], name]), value
+                if not (is_type or is_table or TUNING.match(_short_name(f"{module}.{name}"))):
+                    yield ".".join([*_short_name(module).split(".")[:2], name]), value
 
 
 @functools.cache
@@ -176,9 +181,10 @@ class Description:
 
     def add_class(self, cls: type) -> str:
         """Return the name of ``cls`` in the record. It may move between the modules of a package."""
-        package, *path = cls.__module__.split(".")
+        package, _, module = cls.__module__.partition(".")
         if package != "frogzmq":
             return cls.__name__
+        path = _short_name(module).split(".")
         name = ".".join([*path[: 2 if path[0] == "wire" else 1], cls.__name__])
         if cls not in self._classes and _is_data(cls):
             self._classes.add(cls)
@@ -273,7 +279,7 @@ def describe(sources: Mapping[str, str]) -> list[str]:
         description.add_class(cls)
     for path in OTHER_FORMATS:
         module, _, name = path.rpartition(".")
-        description.add_constant(path, getattr(_import(module), name))
+        description.add_constant(_short_name(path), getattr(_import(module), name))
     for module, source in sources.items():
         if _matches(module, FORMAT_MODULES):
             for name, value in _constants(module, source):

@@ -1,6 +1,6 @@
 """Regenerate the golden vectors of the wire tests: ``python tools/generate/wirevectors.py``.
 
-Run this after raising ``frogzmq.wire.messages.PROTOCOL``, or after renaming a message class, because the
+Run this after raising ``PROTOCOL``, or after renaming a message class, because the
 files are named after the classes. It changes an existing vector only if the protocol version is higher.
 """
 
@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
 from support.wire_samples import VECTORS, vectors
 
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages import PROTOCOL
 
 
 def main() -> None:
@@ -25,7 +25,7 @@ def main() -> None:
     if changed and stored_protocol >= PROTOCOL:
         sys.exit(
             f"These vectors would change, but PROTOCOL is not above {stored_protocol}: {', '.join(changed)}. "
-            "Raise it in frogzmq/wire/messages/__init__.py. "
+            "Raise it in frogzmq/fabric/wire/messages/__init__.py. "
             "If only a sample has changed, delete its vector first."
         )
     for path in VECTORS.glob("*.bin"):

@@ -41,7 +41,8 @@ print("", *(f"{name} {importlib.metadata.version(name)}" for name in sys.argv[1:
 """
 _ALL_HELP = """
 import typer.main, typer.testing, frogzmq.cli.main as main
-import frogzmq.cli.monitor.terminal, frogzmq.cli.monitor.web, frogzmq.daemon.discovery.lan, pynvml, zeroconf
+import frogzmq.cli.monitor.terminal, frogzmq.cli.monitor.web
+import frogzmq.fabric.daemon.discovery.lan, pynvml, zeroconf
 for words in [[], *([name] for name in typer.main.get_command(main.app).commands)]:
     result = typer.testing.CliRunner().invoke(main.app, [*words, "--help"], catch_exceptions=False)
     assert result.exit_code == 0 and "Usage" in result.output, result.output

@@ -9,7 +9,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from frogzmq.compat import tomllib
+from frogzmq.base.compat import tomllib
 
 ROOT = Path(__file__).resolve().parents[2]
 _PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 
 from torch import Tensor
 
-from frogzmq.wire.limits import TEAM_MEMBERS
+from frogzmq.fabric.wire.limits import TEAM_MEMBERS
 
 
 # Instances are pickled in users' checkpoints, so the names of the module, class and fields must not change.

@@ -20,9 +20,9 @@ from frogzmq.algorithms.diloco.fragment import Fragment, Update
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.speed import SpeedSource
-from frogzmq.client.progress import progress
+from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import DeadlineExceeded
-from frogzmq.tensors.handoff import Handoff
+from frogzmq.fabric.client.progress import progress
 
 logger = logging.getLogger(__name__)
 

@@ -26,13 +26,13 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 from frogzmq.backend import to_seconds
 from frogzmq.backend.errors import as_torch_errors, to_torch_error
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.client.client import Client
-from frogzmq.client.jobs import qualify_job_name, validate_job_name
-from frogzmq.config import as_range, environment, store_from_environment
+from frogzmq.base.logs import log_routine
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.logs import log_routine
-from frogzmq.wire.limits import GROUP_RANKS
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.jobs import qualify_job_name, validate_job_name
+from frogzmq.fabric.config import as_range, environment, store_from_environment
+from frogzmq.fabric.wire.limits import GROUP_RANKS
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 logger = logging.getLogger(__name__)
 

@@ -62,13 +62,13 @@ from torch._C._distributed_c10d import PrefixStore, Store
 
 import frogzmq
 from frogzmq import errors
-from frogzmq.client.lifecycle import summarize_error
-from frogzmq.logs import log_routine
-from frogzmq.platform import forks, processes
-from frogzmq.text import format_ranks
-from frogzmq.wire import messages
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import Member
+from frogzmq.base.logs import log_routine
+from frogzmq.base.platform import forks, processes
+from frogzmq.base.text import format_ranks
+from frogzmq.fabric.client.lifecycle import summarize_error
+from frogzmq.fabric.wire import messages
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import Member
 
 logger = logging.getLogger(__name__)
 

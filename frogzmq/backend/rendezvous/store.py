@@ -17,10 +17,10 @@ from torch.distributed import DistNetworkError, DistStoreError, QueueEmptyError
 from frogzmq import errors
 from frogzmq.backend import Duration, to_seconds
 from frogzmq.backend.errors import ConfigError, DeadlineExceeded, PeerUnreachable, to_torch_error
-from frogzmq.client.client import Client
-from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
-from frogzmq.wire.messages.jobs import JobFormed
-from frogzmq.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.wire.limits import KEY_CHARS, VALUE_BYTES
+from frogzmq.fabric.wire.messages.jobs import JobFormed
+from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
 
 
 class StoreTimeout(DeadlineExceeded, DistStoreError):

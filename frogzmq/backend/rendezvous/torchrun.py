@@ -42,12 +42,12 @@ from torch.distributed.elastic.rendezvous import (
 from frogzmq import errors
 from frogzmq.backend import NAME
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.client import jobs
-from frogzmq.client.client import Client
-from frogzmq.config import set_for_children, store_variable
-from frogzmq.core.connections.contact import host_of
-from frogzmq.logs import log_routine
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.base.logs import log_routine
+from frogzmq.fabric.client import jobs
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.config import set_for_children, store_variable
+from frogzmq.fabric.core.connections.contact import host_of
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 logger = logging.getLogger(__name__)
 

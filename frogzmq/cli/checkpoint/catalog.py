@@ -11,17 +11,17 @@ from pathlib import Path
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.base.text import format_bytes, list_some
+from frogzmq.base.types import PeerId
 from frogzmq.cli.pairing import report_other_protocols
-from frogzmq.client.jobs import derive_job_name
-from frogzmq.client.peer_query import read_snapshot
-from frogzmq.client.store import StoreClient
-from frogzmq.commands import EXIT_ERROR, console, print_note
-from frogzmq.config import locate_runtime_dir
 from frogzmq.errors import ConfigError
-from frogzmq.store.checkpoint_entries import CheckpointLabel, forget_deleted
-from frogzmq.store.disk import Store
-from frogzmq.text import format_bytes, list_some
-from frogzmq.types import PeerId
+from frogzmq.fabric.client.jobs import derive_job_name
+from frogzmq.fabric.client.peer_query import read_snapshot
+from frogzmq.fabric.client.store import StoreClient
+from frogzmq.fabric.config import locate_runtime_dir
+from frogzmq.fabric.store.checkpoint_entries import CheckpointLabel, forget_deleted
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fleet.commands import EXIT_ERROR, console, print_note
 
 RUN_ID_CHARS = 8  # shown to users
 SERVING_ADVICE = (

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from frogzmq.cli.options import RuntimeDir
-from frogzmq.commands import new_app
+from frogzmq.fleet.commands import new_app
 
 app = new_app("List the checkpoints of all machines, or export a model's weights from one.")
 

@@ -7,20 +7,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from frogzmq.base.digests import digest_chunk
+from frogzmq.base.files import check_parent_dir, expand_path, explain_os_errors
+from frogzmq.base.text import format_bytes
 from frogzmq.cli.checkpoint.catalog import CheckpointCatalog, Listing
 from frogzmq.cli.progress import ProgressBars
-from frogzmq.client.store import StoreClient
-from frogzmq.commands import print_note
-from frogzmq.config import environment
-from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
-from frogzmq.files import check_parent_dir, expand_path, explain_os_errors
-from frogzmq.store import states
-from frogzmq.store.checkpoints import CHECKPOINT_DIRECTORY, CheckpointFiles
-from frogzmq.store.disk import Store
-from frogzmq.text import format_bytes
-from frogzmq.wire.content import ChunkRef
-from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY, StateManifest, TensorEntry
+from frogzmq.fabric.client.store import StoreClient
+from frogzmq.fabric.config import environment
+from frogzmq.fabric.store import states
+from frogzmq.fabric.store.checkpoints import CHECKPOINT_DIRECTORY, CheckpointFiles
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire.content import ChunkRef
+from frogzmq.fabric.wire.team import METADATA_KEY, OMITTED_KEY, StateManifest, TensorEntry
+from frogzmq.fleet.commands import print_note
 
 STALL_TIMEOUT_S = 30.0
 BATCH_BYTES = 64 << 20  # fetched at a time, and held in memory

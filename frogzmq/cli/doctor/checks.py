@@ -12,36 +12,36 @@ from pathlib import Path
 from typing import Any
 
 import frogzmq
-from frogzmq.addresses import BULK_PORT, DEFAULT_PORT
+from frogzmq.base.findings import Finding
+from frogzmq.base.platform import system
+from frogzmq.base.platform.processes import is_alive
+from frogzmq.base.text import format_bytes, format_duration, plural
 from frogzmq.cli.doctor import system_checks
 from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.pairing import locate_peer_files
-from frogzmq.client.machines import NamedMachine, find_machine, list_machines
-from frogzmq.client.peer_query import PeerQuery, read_snapshot
-from frogzmq.client.snapshot import BulkPort, MachineStatus, PeerSnapshot
-from frogzmq.config import environment, load_config, runtime_dir, state_dir, unknown_variables
-from frogzmq.core.connections.contact import other_protocol_text
-from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.findings import Finding
-from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
-from frogzmq.platform import system
-from frogzmq.platform.processes import is_alive
-from frogzmq.remote import accelerators
-from frogzmq.remote.unused_gpus import explain_unused_gpus
-from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
-from frogzmq.runtime import directories, last_failure
-from frogzmq.runtime.control import NoPeerRunning
-from frogzmq.ssh.logins import read_logins
-from frogzmq.ssh.tunnel import Tunnel
-from frogzmq.store import space
-from frogzmq.text import format_bytes, format_duration, plural
-from frogzmq.wire import limits
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.addresses import BULK_PORT, DEFAULT_PORT
+from frogzmq.fabric.client.machines import NamedMachine, find_machine, list_machines
+from frogzmq.fabric.client.peer_query import PeerQuery, read_snapshot
+from frogzmq.fabric.client.snapshot import BulkPort, MachineStatus, PeerSnapshot
+from frogzmq.fabric.config import environment, load_config, runtime_dir, state_dir, unknown_variables
+from frogzmq.fabric.core.connections.contact import other_protocol_text
+from frogzmq.fabric.core.names import base_name
+from frogzmq.fabric.keys.keys import KEY_FILE, load, peer_id_of
+from frogzmq.fabric.runtime import directories, last_failure
+from frogzmq.fabric.runtime.control import NoPeerRunning
+from frogzmq.fabric.ssh.logins import read_logins
+from frogzmq.fabric.ssh.tunnel import Tunnel
+from frogzmq.fabric.store import space
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fleet.remote.unused_gpus import explain_unused_gpus
+from frogzmq.fleet.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 from frogzmq.workbench.device_checks.probe import check_compiler
 
 MIN_DISK_BYTES = 16 << 20  # less free disk space is reported

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import frogzmq
-from frogzmq.compat import module_command
-from frogzmq.config import environment
+from frogzmq.base.compat import module_command
 from frogzmq.errors import FrogError
-from frogzmq.runtime.control import ControlConnection
+from frogzmq.fabric.config import environment
+from frogzmq.fabric.runtime.control import ControlConnection
 from frogzmq.workbench.device_checks.probe import probe_devices
 
 DEADLINE_S = 50.0  # for the ranks, in addition to the time that probing the devices takes

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from frogzmq import platform
-from frogzmq.addresses import candidate_addresses
-from frogzmq.files import disk_of
-from frogzmq.findings import Finding
-from frogzmq.memory.arena import arena_directories, remove_stale_arena, remove_stale_arenas
-from frogzmq.platform import files, processes, shared_memory, system, wsl
-from frogzmq.text import format_bytes
+from frogzmq.base import platform
+from frogzmq.base.files import disk_of
+from frogzmq.base.findings import Finding
+from frogzmq.base.platform import files, processes, shared_memory, system, wsl
+from frogzmq.base.text import format_bytes
+from frogzmq.fabric.addresses import candidate_addresses
+from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena, remove_stale_arenas
 
 MIN_OPEN_FILES = 4096  # a lower open-file limit is reported
 MIN_SHM_BYTES = 1 << 30  # less space for shared memory is reported

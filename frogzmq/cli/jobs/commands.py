@@ -95,6 +95,6 @@ def logs(
     Run it on any machine that the job's workers allow. With -f, the exit code is that of the job.
     """
     from frogzmq.cli.jobs.manage import show_logs
-    from frogzmq.remote.launcher.session.conclusion import Destinations
+    from frogzmq.fleet.remote.launcher.session.conclusion import Destinations
 
     raise typer.Exit(show_logs(runtime, job, Destinations(output, other_files), follow=follow, yes=yes))

@@ -8,17 +8,17 @@ from collections import defaultdict
 
 from rich.cells import cell_len, set_cell_size
 
+from frogzmq.base.text import inflect
 from frogzmq.cli.formatting import ranks_text
 from frogzmq.cli.jobs import tables
 from frogzmq.cli.jobs.ranking import Ranking
 from frogzmq.cli.jobs.rows import job_row
 from frogzmq.cli.jobs.tables import EMPTY, GAP
 from frogzmq.cli.jobs.varied_arguments import NUMERIC, varied_arguments
-from frogzmq.remote.launcher.listing import Sweep
-from frogzmq.remote.launcher.sweeps import Lines
-from frogzmq.remote.names import join_names
-from frogzmq.text import inflect
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote.launcher.listing import Sweep
+from frogzmq.fleet.remote.launcher.sweeps import Lines
+from frogzmq.fleet.remote.names import join_names
 
 FORMULA_STARTS = ("=", "+", "-", "@")
 

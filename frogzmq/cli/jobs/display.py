@@ -11,13 +11,13 @@ from typing import TextIO
 
 from rich.cells import chop_cells
 
+from frogzmq.base.compat import Self
+from frogzmq.base.text import format_bytes
 from frogzmq.cli.jobs.team_output import OutputMerger
-from frogzmq.compat import Self
-from frogzmq.local_launcher.bar_records import BarExtractor
-from frogzmq.local_launcher.output import Log, Terminal, open_display
-from frogzmq.local_launcher.screen import RankScreen, Row, plain_text
-from frogzmq.text import format_bytes
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.local.bar_records import BarExtractor
+from frogzmq.fleet.local.output import Log, Terminal, open_display
+from frogzmq.fleet.local.screen import RankScreen, Row, plain_text
 
 PROGRESS_INTERVAL_S = 0.1
 LOGGED_PROGRESS_INTERVAL_S = 5.0  # if stderr is not a terminal

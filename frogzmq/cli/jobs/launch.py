@@ -7,15 +7,15 @@ import sys
 from pathlib import PurePath
 
 from frogzmq.cli.jobs.display import JobDisplay
-from frogzmq.commands import print_note
-from frogzmq.config import as_range
 from frogzmq.errors import ConfigError
-from frogzmq.programs.hooks import Hooks
-from frogzmq.remote.launcher.contents import CommandLine
-from frogzmq.remote.launcher.listing import NAME_CHARS, launch_name
-from frogzmq.remote.launcher.start.options import LaunchOptions
-from frogzmq.remote.launcher.start.preparation import launch_jobs
-from frogzmq.remote.launcher.sweeps import NUMBER
+from frogzmq.fabric.config import as_range
+from frogzmq.fleet.commands import print_note
+from frogzmq.fleet.remote.launcher.contents import CommandLine
+from frogzmq.fleet.remote.launcher.listing import NAME_CHARS, launch_name
+from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
+from frogzmq.fleet.remote.launcher.start.preparation import launch_jobs
+from frogzmq.fleet.remote.launcher.sweeps import NUMBER
+from frogzmq.integrations.programs.hooks import Hooks
 
 EXIT_BROKEN_PIPE = 141  # as if by SIGPIPE, because the job's outcome is unknown
 

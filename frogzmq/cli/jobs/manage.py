@@ -8,14 +8,14 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.connect import open_cluster
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import Sweep
-from frogzmq.remote.launcher.session.attach import attach, look_up
-from frogzmq.remote.launcher.session.conclusion import Destinations
-from frogzmq.remote.launcher.session.stop import stop
-from frogzmq.wire.launch import JobState
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote.launcher.connect import open_cluster
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import Sweep
+from frogzmq.fleet.remote.launcher.session.attach import attach, look_up
+from frogzmq.fleet.remote.launcher.session.conclusion import Destinations
+from frogzmq.fleet.remote.launcher.session.stop import stop
 
 
 def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, follow: bool, yes: bool) -> int:

@@ -6,17 +6,19 @@ import json
 import sys
 from pathlib import Path
 
+from frogzmq.base.files import explain_os_errors
+from frogzmq.base.text import printable_lines
 from frogzmq.cli.jobs.comparison import print_sweep, sweep_csv
 from frogzmq.cli.jobs.ranking import rank_lines
 from frogzmq.cli.jobs.rows import job_row, worker_row
 from frogzmq.cli.jobs.tables import note, print_jobs, print_workers
 from frogzmq.errors import ConfigError
-from frogzmq.files import explain_os_errors
-from frogzmq.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
-from frogzmq.remote.launcher.connect import open_cluster
-from frogzmq.remote.launcher.idle_workers import explain_idle_workers
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import (
+from frogzmq.fabric.wire.launch import WorkerStatus
+from frogzmq.fleet.remote.launcher.cluster import HISTORY_WAIT_S, Answers, Survey
+from frogzmq.fleet.remote.launcher.connect import open_cluster
+from frogzmq.fleet.remote.launcher.idle_workers import explain_idle_workers
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import (
     Sweep,
     explain_missing,
     find_job,
@@ -27,9 +29,7 @@ from frogzmq.remote.launcher.listing import (
     refusals,
     require_same_protocol,
 )
-from frogzmq.remote.launcher.recording import Recorder
-from frogzmq.text import printable_lines
-from frogzmq.wire.launch import WorkerStatus
+from frogzmq.fleet.remote.launcher.recording import Recorder
 
 
 def show_jobs(

@@ -7,12 +7,12 @@ from collections import Counter
 from dataclasses import dataclass
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.launch import BestModel
+from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES, LOSS, MetricValue
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import Sweep
 from frogzmq.integrations.names import INTERNAL_METRICS
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import Sweep
-from frogzmq.wire.launch import BestModel
-from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS, MetricValue
-from frogzmq.wire.reports import printable
 
 Metrics = dict[str, MetricValue]
 

@@ -6,12 +6,12 @@ from typing import Any
 
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import best_model, latest_metrics
-from frogzmq.remote.launcher.job import Job, attempt_number
-from frogzmq.remote.launcher.listing import silent_machines
-from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.remote.slots import unusable_devices
-from frogzmq.wire.launch import JobState, WorkerStatus
-from frogzmq.wire.metrics import LOSS
+from frogzmq.fabric.wire.launch import JobState, WorkerStatus
+from frogzmq.fabric.wire.metrics import LOSS
+from frogzmq.fleet.remote.launcher.job import Job, attempt_number
+from frogzmq.fleet.remote.launcher.listing import silent_machines
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.fleet.remote.slots import unusable_devices
 
 
 def job_row(job: Job) -> Row:

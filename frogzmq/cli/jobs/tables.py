@@ -10,19 +10,19 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
+from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines
 from frogzmq.cli.jobs.rows import job_row
-from frogzmq.platform.processes import shell_command
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import Sweep, jobs_of
-from frogzmq.remote.launcher.machines import Cause
-from frogzmq.remote.names import quote_job
-from frogzmq.text import format_bytes, format_duration
-from frogzmq.wire import limits
-from frogzmq.wire.launch import JobState, Results, exit_text
-from frogzmq.wire.metrics import EVALUATION_LOSSES
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.launch import JobState, Results, exit_text
+from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import Sweep, jobs_of
+from frogzmq.fleet.remote.launcher.machines import Cause
+from frogzmq.fleet.remote.names import quote_job
 
 RECENT_LAUNCHES = 20  # Older ones are listed only while they are active or have unfetched results.
 SHOWN_LINES = 50  # of all sweeps together, unless one is named. Lines that are running are always shown.

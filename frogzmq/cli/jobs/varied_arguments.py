@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import count
 
-from frogzmq.remote.launcher.listing import Sweep
-from frogzmq.remote.launcher.sweeps import NUMBER, Lines
-from frogzmq.wire.launch import JobStatus
+from frogzmq.fabric.wire.launch import JobStatus
+from frogzmq.fleet.remote.launcher.listing import Sweep
+from frogzmq.fleet.remote.launcher.sweeps import NUMBER, Lines
 
 NUMERIC = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?", re.ASCII | re.IGNORECASE)
 _OPTION = re.compile(r"(--\w|-[a-zA-Z])[^\s=]*")

@@ -26,6 +26,7 @@ from rich.console import Group, RenderableType
 from rich.panel import Panel
 from rich.text import Text
 
+from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.cli.formatting import (
     Columns,
     Names,
@@ -37,8 +38,7 @@ from frogzmq.cli.formatting import (
     state_text,
     table,
 )
-from frogzmq.text import format_bytes, format_duration
-from frogzmq.wire.reports import printable
+from frogzmq.fabric.wire.reports import printable
 
 # Limits on the number of rows shown.
 MAX_PEERS = 40

@@ -9,17 +9,17 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from frogzmq.base.files import explain_os_errors
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.pairing import report_other_protocols
-from frogzmq.client.machines import NamedMachine, find_machine, list_machines
-from frogzmq.client.peer_query import PeerQuery, read_snapshot
-from frogzmq.commands import EXIT_ERROR, console, print_note
-from frogzmq.config import state_dir
-from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.errors import ConfigError
-from frogzmq.files import explain_os_errors
-from frogzmq.wire.reports import LogEntry, printable
+from frogzmq.fabric.client.machines import NamedMachine, find_machine, list_machines
+from frogzmq.fabric.client.peer_query import PeerQuery, read_snapshot
+from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
+from frogzmq.fabric.wire.reports import LogEntry, printable
+from frogzmq.fleet.commands import EXIT_ERROR, console, print_note
 
 POLL_INTERVAL_S = 0.3
 

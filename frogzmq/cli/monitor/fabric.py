@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
-from frogzmq.core.connections.sites import number_sites
-from frogzmq.wire import limits
-from frogzmq.wire.metrics import LOSS
-from frogzmq.wire.reports import (
+from frogzmq.fabric.core.connections.sites import number_sites
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.metrics import LOSS
+from frogzmq.fabric.wire.reports import (
     CurveReport,
     GroupReport,
     LinkReport,

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from frogzmq.cli.monitor.fabric import FabricState
-from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
+from frogzmq.fabric.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
 
 FIRST_REPORTS_TIMEOUT_S = 3.0  # how long to wait for every machine's first reports
 

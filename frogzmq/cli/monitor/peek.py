@@ -17,9 +17,9 @@ from rich.text import Text
 from frogzmq.cli.formatting import Columns, Row, table
 from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.commands import console
-from frogzmq.core.collectives.receipts import Difference, first_difference
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fabric.core.collectives.receipts import Difference, first_difference
+from frogzmq.fleet.commands import console
 
 # ----------------------------------------------------------------------------------------------------
 # ``frogzmq peek --receipts``: digests of each operation's inputs and result, and the first mismatch.
@@ -104,7 +104,7 @@ class LiveSnapshot:
     """
 
     def __init__(self, peer: PeerQuery) -> None:
-        from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
+        from frogzmq.fabric.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
 
         self._peer = peer
         self._last_message_at = time.monotonic()

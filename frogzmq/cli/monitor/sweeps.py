@@ -14,19 +14,19 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.ranking import Metrics, best_model, rank_lines
 from frogzmq.cli.monitor.fabric import Row
-from frogzmq.client.peer_query import PeerQuery
-from frogzmq.commands import print_note
-from frogzmq.config import state_dir
 from frogzmq.errors import FrogError
-from frogzmq.remote.launcher.cluster import Cluster, Survey
-from frogzmq.remote.launcher.connect import open_cluster
-from frogzmq.remote.launcher.history import History
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import Sweep, list_jobs, list_sweeps
-from frogzmq.remote.launcher.recording import Recorder
-from frogzmq.wire.launch import JobState
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.metrics import EVALUATION_LOSSES, LOSS, CurvePoint
+from frogzmq.fabric.client.peer_query import PeerQuery
+from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES, LOSS, CurvePoint
+from frogzmq.fleet.commands import print_note
+from frogzmq.fleet.remote.launcher.cluster import Cluster, Survey
+from frogzmq.fleet.remote.launcher.connect import open_cluster
+from frogzmq.fleet.remote.launcher.history import History
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import Sweep, list_jobs, list_sweeps
+from frogzmq.fleet.remote.launcher.recording import Recorder
 
 MAX_SWEEPS = 20  # that the page offers
 MAX_LINES = 40  # of one sweep

@@ -15,8 +15,8 @@ from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw, draw_details
 from frogzmq.cli.monitor.worker_jobs import WorkerJobs
-from frogzmq.client.peer_query import PeerQuery
 from frogzmq.errors import FrogError
+from frogzmq.fabric.client.peer_query import PeerQuery
 
 HELP = """\
 Keys

@@ -15,11 +15,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from frogzmq.base.text import format_bytes, format_duration, inflect, plural
 from frogzmq.cli.formatting import Columns, Row, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.relevance import shown_metrics, shown_waits
-from frogzmq.text import format_bytes, format_duration, inflect, plural
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6

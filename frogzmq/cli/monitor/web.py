@@ -21,14 +21,14 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from frogzmq.base.platform import tcp
 from frogzmq.cli.monitor.fabric import FabricState, Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
 from frogzmq.cli.monitor.relevance import for_page
 from frogzmq.cli.monitor.sweeps import SweepFeed
 from frogzmq.cli.monitor.worker_jobs import WorkerJobs
-from frogzmq.client.peer_query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.platform import tcp
+from frogzmq.fabric.client.peer_query import PeerQuery
 
 DEFAULT_WEB_PORT = 29660
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")

@@ -13,14 +13,14 @@ from frogzmq.cli.monitor.fabric import Row
 from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S
 from frogzmq.cli.monitor.sweeps import SURVEY_INTERVAL_S, has_permanent_peer, pause_after
 from frogzmq.errors import FrogError
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote.launcher.cluster import Survey
+from frogzmq.fleet.remote.launcher.connect import open_cluster
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import list_jobs
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.fleet.remote.names import job_names
 from frogzmq.integrations.names import INTERNAL_METRICS
-from frogzmq.remote.launcher.cluster import Survey
-from frogzmq.remote.launcher.connect import open_cluster
-from frogzmq.remote.launcher.job import Job
-from frogzmq.remote.launcher.listing import list_jobs
-from frogzmq.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.remote.names import job_names
-from frogzmq.wire.reports import printable
 
 
 class WorkerJobs:

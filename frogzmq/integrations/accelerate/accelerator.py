@@ -19,6 +19,7 @@ from accelerate.utils import send_to_device
 from torch import Tensor
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import UNBOUNDED_END
 from frogzmq.integrations.accelerate import checks, tracking
 from frogzmq.integrations.accelerate.parts import Parts, Prepared
 from frogzmq.integrations.accelerate.run import Phase, Run
@@ -33,7 +34,6 @@ from frogzmq.integrations.trackers import NullTracker, TrackerGuard
 from frogzmq.integrations.versions import require_attributes
 from frogzmq.streaming.omitted import omit_streamed, omitting_streamed
 from frogzmq.team.team import Team
-from frogzmq.wire.team import UNBOUNDED_END
 
 logger = logging.getLogger(__name__)
 

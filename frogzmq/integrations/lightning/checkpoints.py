@@ -13,10 +13,10 @@ from typing import Any
 
 import torch
 
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.client.progress import progress as monitored
+from frogzmq.base.files import write_atomic
 from frogzmq.errors import ConfigError
-from frogzmq.files import write_atomic
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.client.progress import progress as monitored
 from frogzmq.integrations.epochs import passed_multiple
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.lightning.progress import Progress

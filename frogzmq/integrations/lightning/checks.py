@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import lookup, require
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from frogzmq.config import environment
+from frogzmq.fabric.config import environment
 from frogzmq.integrations.lightning.packages import lookup
 from frogzmq.integrations.trackers import NullTracker, TrackerGuard, WandbGuard
 from frogzmq.team.team import Team

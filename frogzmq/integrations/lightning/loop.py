@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from frogzmq.advice import option
-from frogzmq.config import environment
+from frogzmq.base.advice import option
+from frogzmq.fabric.config import environment
 from frogzmq.integrations.epochs import passed_multiple
 from frogzmq.integrations.lightning.checkpoints import ModelFiles, continue_if_time_was_raised
 from frogzmq.integrations.lightning.checks import unsupported

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from frogzmq.fabric.wire.team import MetricTotal, Reduction
 from frogzmq.integrations.lightning.packages import overridden, require
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.team.team import Team
-from frogzmq.wire.team import MetricTotal, Reduction
 
 # What `receive` sets on Lightning's record of a logged value.
 _RESULT_ATTRIBUTES = ("_forward_cache", "_computed", "has_reset")

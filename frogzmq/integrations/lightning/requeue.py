@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.slurm import next_slurm_name

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.metrics import TrainingMetrics
 from frogzmq.integrations.lightning.packages import overridden

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from frogzmq.client.progress import record_evaluation
+from frogzmq.fabric.client.progress import record_evaluation
 from frogzmq.integrations.lightning.packages import overridden
 from frogzmq.team.team import Team
 

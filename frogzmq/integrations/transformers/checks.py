@@ -7,7 +7,7 @@ from typing import Any
 from packaging.version import Version
 from transformers import Trainer, __version__
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import reject_process_group, selected_device
 from frogzmq.integrations.transformers.losses import trl_classes

@@ -9,12 +9,12 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
+from frogzmq.fabric.wire.team import MetricTotals
 from frogzmq.integrations.transformers.losses import is_overridden
 from frogzmq.integrations.transformers.metrics import trl_mean, trl_metrics
 from frogzmq.team.data.seeding import derive_seed
 from frogzmq.team.team import Team
 from frogzmq.team.totals import reduce_totals
-from frogzmq.wire.team import MetricTotals
 
 _SAMPLES = "frogzmq samples"
 _TRL_PREFIX = "trl "

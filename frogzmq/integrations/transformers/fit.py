@@ -13,8 +13,10 @@ from transformers import BitsAndBytesConfig
 from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
 from transformers.dynamic_module_utils import get_class_from_dynamic_module
 
+from frogzmq.base.files import disk_of
+from frogzmq.base.platform.shared_memory import is_memory_backed
+from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
-from frogzmq.files import disk_of
 from frogzmq.integrations.launchers import local_process_count
 from frogzmq.integrations.transformers.loading import (
     default_offload_folder,
@@ -32,12 +34,10 @@ from frogzmq.integrations.transformers.repositories import (
     stored_quantization,
 )
 from frogzmq.integrations.transformers.sizes import loaded_bytes, loaded_dtype, measure, streamable_weights
-from frogzmq.platform.shared_memory import is_memory_backed
 from frogzmq.streaming.budgets import MaxMemory, choose_budgets
 from frogzmq.streaming.checkpoint import STREAMABLE_DTYPES
 from frogzmq.streaming.parameters import is_four_bit
 from frogzmq.streaming.placement import Placement, Tier, place
-from frogzmq.text import format_bytes
 
 _OTHER_DISK = "set HF_HOME to a directory on another disk"
 

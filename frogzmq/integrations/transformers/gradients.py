@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.loss_weights import count_labels, has_loss_per_sample

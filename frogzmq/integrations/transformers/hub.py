@@ -12,9 +12,9 @@ from typing import Any
 
 from transformers import trainer as trainer_module
 
+from frogzmq.base.logs import log_routine
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.transformers.output import OutputDirectory
-from frogzmq.logs import log_routine
 
 logger = logging.getLogger(__name__)
 

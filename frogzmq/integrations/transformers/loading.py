@@ -21,13 +21,15 @@ from packaging.version import Version
 from transformers import PreTrainedModel
 
 from frogzmq.algorithms.quantized_layers import stop_repacking
-from frogzmq.config import MAX_MEMORY_VARIABLE, mutable_environment
+from frogzmq.backend.tensors.accelerator import accelerator_of, available_accelerator, is_accelerator
+from frogzmq.base.logs import log_routine
+from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import MAX_MEMORY_VARIABLE, mutable_environment
 from frogzmq.integrations.attributes import replaced_items
 from frogzmq.integrations.launchers import local_process_count, selected_device
 from frogzmq.integrations.transformers.sizes import measure, streamable_weights
 from frogzmq.integrations.versions import require_attributes
-from frogzmq.logs import log_routine
 from frogzmq.streaming.budgets import choose_budgets
 from frogzmq.streaming.casts import CastWatcher
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
@@ -35,8 +37,6 @@ from frogzmq.streaming.collector import Collector, mark_streamable
 from frogzmq.streaming.files import OffloadFile
 from frogzmq.streaming.placement import Budgets, Placement, place
 from frogzmq.streaming.tensor import StreamedTensor
-from frogzmq.tensors.accelerator import accelerator_of, available_accelerator, is_accelerator
-from frogzmq.text import format_bytes
 
 logger = logging.getLogger(__name__)
 

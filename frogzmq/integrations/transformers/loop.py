@@ -12,8 +12,8 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.optimization import GreedyLR
 
-from frogzmq.client.progress import progress as monitored
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.progress import progress as monitored
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.epochs import Epochs, advance_scheduler, passed_multiple
 from frogzmq.integrations.transformers.metrics import StepMetrics

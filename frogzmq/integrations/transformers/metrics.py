@@ -8,7 +8,8 @@ from typing import Any
 
 from transformers import TrainerState
 
-from frogzmq.client.progress import progress as monitored
+from frogzmq.fabric.client.progress import progress as monitored
+from frogzmq.fabric.wire.team import MetricTotal, MetricTotals, Reduction
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.names import FLOS, INPUT_TOKENS, INTERNAL_METRICS, TIMING_SUFFIXES, TRL_TOKENS
 from frogzmq.integrations.transformers.checks import HAS_INITIAL_STEP
@@ -16,7 +17,6 @@ from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 from frogzmq.team.totals import mean_of
-from frogzmq.wire.team import MetricTotal, MetricTotals, Reduction
 
 # The endings of TRL's names for the minimum or maximum of a batch.
 _MINIMA = ("min_reward", "/min_length", "/low_min", "/min")

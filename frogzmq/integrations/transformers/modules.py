@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from frogzmq.tensors.digests import sample_values
+from frogzmq.backend.tensors.digests import sample_values
 
 logger = logging.getLogger(__name__)
 

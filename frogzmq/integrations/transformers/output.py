@@ -17,14 +17,14 @@ from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS, filter_repo_objects
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
-from frogzmq.config import path_for_user
+from frogzmq.base.platform.files import remove_tree
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import path_for_user
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.integrations.names import TEAM_MARKER
 from frogzmq.integrations.run_directory import RunDirectory
-from frogzmq.platform.files import remove_tree
-from frogzmq.store.checkpoints import CheckpointFiles
 from frogzmq.team.state.checkpoint.decision import SavedRun
-from frogzmq.wire.runs import RunChoice
 
 logger = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_lo
 from safetensors import SafetensorError, safe_open
 from transformers import utils
 
+from frogzmq.base.files import read_json, translate_disk_full_errors
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.files import read_json, translate_disk_full_errors
 
 _PARALLEL_REQUESTS = 8
 _WEIGHT_FILES = (  # in the order in which from_pretrained looks for them

@@ -13,8 +13,9 @@ import torch
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import has_length
 
-from frogzmq.client.progress import record_evaluation
+from frogzmq.base.logs import log_routine
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.progress import record_evaluation
 from frogzmq.integrations.adapter_record import record_with_adapters
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import TrainerCheckpoint
@@ -29,7 +30,6 @@ from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.integrations.versions import require_attributes
-from frogzmq.logs import log_routine
 from frogzmq.team.state.checkpoint.decision import Action, Decision, Reason
 from frogzmq.team.team import Team
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.data.orders import Indices
 from frogzmq.team.schedule import Spans
-from frogzmq.wire.team import Position
 
 
 class BatchRequest(NamedTuple):

@@ -10,6 +10,8 @@ import numpy as np
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from frogzmq.fabric.wire.messages.heartbeats import Batching
+from frogzmq.fabric.wire.team import UNBOUNDED_END
 from frogzmq.team import schedule
 from frogzmq.team.data.base import Source
 from frogzmq.team.data.orders import Indices
@@ -17,8 +19,6 @@ from frogzmq.team.division import BatchSizes, Division
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import PiecePlanner, Planner, SharePlanner
 from frogzmq.team.schedule import Spans
-from frogzmq.wire.messages.heartbeats import Batching
-from frogzmq.wire.team import UNBOUNDED_END
 
 # A larger step is cut into runs of samples or batches, so that each share has few ranges.
 MAX_PIECES = 64

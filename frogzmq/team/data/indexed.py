@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch.utils.data import TensorDataset
 
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.data.base import BatchRequest, SampleProbe, Source
 from frogzmq.team.data.inspection import (
     SampleInspector,
@@ -23,7 +24,6 @@ from frogzmq.team.data.loaders import BatchLoader
 from frogzmq.team.data.orders import Indices, SampleOrder
 from frogzmq.team.data.sandbox import InspectorProcess, Result, StartupError
 from frogzmq.team.schedule import Spans
-from frogzmq.wire.team import Position
 
 logger = logging.getLogger(__name__)
 

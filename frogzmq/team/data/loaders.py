@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import torch
 from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
-from frogzmq.platform import signals
+from frogzmq.base.platform import signals
 from frogzmq.team.data.base import BatchRequest
 from frogzmq.team.data.orders import SampleOrder
 from frogzmq.team.data.seeding import derive_seed, seed_generators

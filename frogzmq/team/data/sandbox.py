@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 from torch.utils.data._utils import worker as torch_worker
 
-from frogzmq.platform import children
+from frogzmq.base.platform import children
 from frogzmq.team.data.inspection import SampleInspector
 from frogzmq.team.data.seeding import seed_generators
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from frogzmq.fabric.wire.limits import TEAM_SUSPECT_RANGES
+from frogzmq.fabric.wire.messages.heartbeats import LoadingSamples
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.team import schedule
 from frogzmq.team.data.base import BatchRequest, Source
 from frogzmq.team.data.seeding import derive_seed
 from frogzmq.team.member import TeamMember
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
-from frogzmq.wire.limits import TEAM_SUSPECT_RANGES
-from frogzmq.wire.messages.heartbeats import LoadingSamples
-from frogzmq.wire.team import UNBOUNDED_END, Position
 
 # Other samples to try, to tell a bad sample from broken storage or from a collate_fn that does not pad.
 CONTROL_SAMPLES = 5

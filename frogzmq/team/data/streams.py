@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.data.base import BatchRequest, SampleProbe, Source
 from frogzmq.team.data.labels import encode_labels
 from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
 from frogzmq.team.schedule import Spans, positions
-from frogzmq.wire.team import Position
 
 # Digests cover the first samples of an epoch, and then one in each interval. Checkpoints store them.
 _DIGESTED_FIRST_SAMPLES = 256

@@ -26,13 +26,20 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
 from frogzmq.algorithms.report import Report
 from frogzmq.algorithms.speed import SpeedSource, measured_speed
-from frogzmq.client.group import GroupHandle
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.wire.team import (
+    LEASE_SPANS,
+    REPORT_BYTES,
+    UNBOUNDED_END,
+    OuterReport,
+    Position,
+    Readiness,
+)
 from frogzmq.team import schedule
 from frogzmq.team.diloco import rules
 from frogzmq.team.diloco.leases import BatchLeases
 from frogzmq.team.state.content import Content
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Position, Readiness
 
 NOTICE_TAG = 2
 POLL_INTERVAL_S = 0.1

@@ -6,8 +6,8 @@ reported as trained.
 
 from __future__ import annotations
 
+from frogzmq.fabric.wire.team import UNBOUNDED_END
 from frogzmq.team.schedule import Spans, count, first, intersection, union, without
-from frogzmq.wire.team import UNBOUNDED_END
 
 
 class BatchLeases:

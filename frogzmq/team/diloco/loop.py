@@ -16,7 +16,10 @@ from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.report import Report
+from frogzmq.backend.tensors.conversion import as_bytes, host_copy
+from frogzmq.backend.tensors.packing import with_moved_sources
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import MetricTotals
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
@@ -29,9 +32,6 @@ from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import heartbeat_means, monitor, weigh
 from frogzmq.team.protocol import events
 from frogzmq.team.schedule import Spans
-from frogzmq.tensors.conversion import as_bytes, host_copy
-from frogzmq.tensors.packing import with_moved_sources
-from frogzmq.wire.team import MetricTotals
 
 
 class DiLoCoLoop(TrainingLoop):

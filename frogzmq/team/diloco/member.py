@@ -8,7 +8,8 @@ import threading
 from typing import Any
 
 from frogzmq.algorithms.diloco.state import OuterState
-from frogzmq.client.group import GroupHandle
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.context import TeamContext
 from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
@@ -19,7 +20,6 @@ from frogzmq.team.session import ENDED_EARLY, describe_crash
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
-from frogzmq.wire.team import Position
 
 logger = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from frogzmq.fabric.wire.team import LEASE_SPANS, OuterReport, Readiness
 from frogzmq.team.schedule import Spans, count, first, intersection, union, without
-from frogzmq.wire.team import LEASE_SPANS, OuterReport, Readiness
 
 
 def has_quorum(readiness: Sequence[Readiness], quorum: int) -> bool:

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from frogzmq.platform.shared_memory import map_private
+from frogzmq.base.platform.shared_memory import map_private
 
 
 class BucketMemory:

@@ -21,18 +21,18 @@ from frogzmq.algorithms.all_reduce import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import OpHandle
-from frogzmq.client.segments import Series
+from frogzmq.backend.tensors.conversion import Bytes, as_bytes
+from frogzmq.backend.tensors.packing import host_copies, unpack
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import FrogError
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.handles import OpHandle
+from frogzmq.fabric.client.segments import Series
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.filling import BucketFiller, FiniteSums
 from frogzmq.team.gradients.replica import Replica
 from frogzmq.team.protocol.encodings import BFLOAT16_BITS
-from frogzmq.tensors.conversion import Bytes, as_bytes
-from frogzmq.tensors.packing import host_copies, unpack
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.team import StepReport
 
 # If the estimate of the total weight is off by more than this factor, float16 buckets are sent again.
 FLOAT16_ESTIMATE_TOLERANCE = 4.0

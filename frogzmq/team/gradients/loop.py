@@ -15,8 +15,11 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, cast
 
-from frogzmq.client.group import GroupHandle
+from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import ConfigError, Mismatch
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.wire.messages.heartbeats import StopRequest
+from frogzmq.fabric.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
@@ -40,9 +43,6 @@ from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content, LocalResult
 from frogzmq.team.totals import add_totals
-from frogzmq.tensors.handoff import Handoff
-from frogzmq.wire.messages.heartbeats import StopRequest
-from frogzmq.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
 
 PROBE_INTERVAL_STEPS = 10  # how often members compare a few values of their parameters
 

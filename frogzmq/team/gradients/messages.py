@@ -6,7 +6,9 @@ import logging
 import time
 from collections.abc import Callable
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
+from frogzmq.base.text import format_duration, list_some
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.division import Division
 from frogzmq.team.gradients.speedup import Speedup, slow_member
 from frogzmq.team.gradients.timing import reported_paces
@@ -15,8 +17,6 @@ from frogzmq.team.loop import format_indices
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.events import LISTED_MEMBERS, LogFunction
 from frogzmq.team.schedule import Spans
-from frogzmq.text import format_duration, list_some
-from frogzmq.wire.team import StepReport
 
 logger = logging.getLogger(__name__)
 

@@ -10,14 +10,14 @@ from torch import Tensor
 
 from frogzmq.algorithms.quantized_layers import is_quantized
 from frogzmq.backend.errors import untraced
+from frogzmq.backend.tensors.accelerator import accelerator_of
+from frogzmq.backend.tensors.digests import sample_values
+from frogzmq.backend.tensors.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, SharedState
-from frogzmq.tensors.accelerator import accelerator_of
-from frogzmq.tensors.digests import sample_values
-from frogzmq.tensors.packing import copy_all, host_copies
 
 BUCKET_BYTES = 25 << 20  # as in DDP
 # A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.

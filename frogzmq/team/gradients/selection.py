@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.team import schedule
 from frogzmq.team.data.feed import BatchFeed, LocalBatch
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.schedule import Spans
 from frogzmq.team.state.content import Content
-from frogzmq.wire.team import UNBOUNDED_END, Position
 
 
 class SampleSelector:

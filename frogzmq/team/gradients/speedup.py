@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.schedule import Speeds, as_paces
-from frogzmq.wire.team import StepReport
 
 WARM_UP_STEPS = 3  # in a new view, members are measured and their shares still change
 MIN_STEPS = 5  # after the warm-up, before the speedup is reported

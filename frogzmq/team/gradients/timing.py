@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Sequence
 from statistics import median_high, median_low
 
+from frogzmq.fabric.wire.team import StepReport, StreamingPace
 from frogzmq.streaming.stream import WeightStream
 from frogzmq.team.context import TeamContext
 from frogzmq.team.schedule import Pace
-from frogzmq.wire.team import StepReport, StreamingPace
 
 TIMED_STEPS = 3  # the speed is the median of this many steps, so a single slow step changes no share
 

@@ -7,7 +7,8 @@ from typing import Any, TypedDict
 
 from torch import Tensor
 
-from frogzmq.client.group import GroupHandle
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team import schedule
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.gather import ReportGatherer
@@ -19,7 +20,6 @@ from frogzmq.team.protocol.events import Choice, View
 from frogzmq.team.protocol.payoff import Payoff, Suffices, Timing
 from frogzmq.team.schedule import Spans
 from frogzmq.team.totals import reduce_totals
-from frogzmq.wire.team import StepReport
 
 # The peer gets the gradients in a few small segments at a time. Otherwise the shared memory and the peer
 # would each hold further copies of them.

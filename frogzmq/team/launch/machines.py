@@ -7,18 +7,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from frogzmq.backend.lone_ranks import launcher_environment
-from frogzmq.client.client import Client
-from frogzmq.client.snapshot import PeerSnapshot
 from frogzmq.errors import ConfigError
-from frogzmq.keys.enrollment import is_enrolling
-from frogzmq.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.snapshot import PeerSnapshot
+from frogzmq.fabric.keys.enrollment import is_enrolling
+from frogzmq.fabric.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
+from frogzmq.fabric.wire.messages.pairing import AdmitMachines, Enroll
+from frogzmq.fabric.wire.team import RankRecord
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.launch.slurm import enrollment_of_job
 from frogzmq.team.launch.store import LauncherStore
 from frogzmq.team.protocol.events import LogFunction
 from frogzmq.team.protocol.requirements import AnnouncedMachines
-from frogzmq.wire.messages.pairing import AdmitMachines, Enroll
-from frogzmq.wire.team import RankRecord
 
 STORE_TIMEOUT_S = 300.0  # for the other ranks to start their teams, which follows loading a model
 _ENROLL_ADVICE = (

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.config import WORKER_JOB_VARIABLE, environment
-from frogzmq.platform import processes
-from frogzmq.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
+from frogzmq.base.platform import processes
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.fabric.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
 from frogzmq.team.schedule import name_of
 
 DIGEST_CHARS = 6

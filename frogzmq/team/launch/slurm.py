@@ -8,16 +8,16 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.config import environment, xdg_dir
+from frogzmq.base.files import describe_os_error, write_atomic
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
-from frogzmq.files import describe_os_error, write_atomic
-from frogzmq.keys.enrollment_directory import prepare_directory
-from frogzmq.keys.invitations import make_invitation
-from frogzmq.platform import files
-from frogzmq.runtime.schedulers import BATCH_STEP, SlurmTask, slurm_task
+from frogzmq.fabric.config import environment, xdg_dir
+from frogzmq.fabric.keys.enrollment_directory import prepare_directory
+from frogzmq.fabric.keys.invitations import make_invitation
+from frogzmq.fabric.runtime.schedulers import BATCH_STEP, SlurmTask, slurm_task
+from frogzmq.fabric.wire.messages.pairing import Enroll
 from frogzmq.team.launch.names import TeamName, command_name
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.messages.pairing import Enroll
 
 INVITATION_LIFETIME_S = 365 * 86400.0
 RETENTION_S = 7 * 86400.0  # of a job's directory, after its last member has left

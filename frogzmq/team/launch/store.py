@@ -17,13 +17,13 @@ from pydantic import ValidationError
 from torch._C._distributed_c10d import Store
 
 from frogzmq.backend.rendezvous.init_method import open_store
-from frogzmq.config import store_from_environment
+from frogzmq.base.text import format_ranks
 from frogzmq.errors import FrogError
+from frogzmq.fabric.config import store_from_environment
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.team import RankRecord
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.protocol.events import LogFunction
-from frogzmq.text import format_ranks
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.team import RankRecord
 
 POLL_INTERVAL_S = 0.1
 FIRST_NOTICE_S = 10.0

@@ -5,18 +5,18 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from frogzmq.client import recipes
-from frogzmq.client.launches import JournalEntry, LaunchInfo, append_to_journal, read_journal
-from frogzmq.client.script import configuration_digests, digest_words
-from frogzmq.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.client import recipes
+from frogzmq.fabric.client.launches import JournalEntry, LaunchInfo, append_to_journal, read_journal
+from frogzmq.fabric.client.script import configuration_digests, digest_words
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.runs import CheckpointRecord, LoopState, RunChoice, TrainingReport
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.launch.slurm import slurm_command_id, slurm_launch_id
 from frogzmq.team.protocol.samples import have_same_samples
 from frogzmq.team.setup.fields import config_changes
-from frogzmq.types import PeerId
-from frogzmq.wire import limits
-from frogzmq.wire.runs import CheckpointRecord, LoopState, RunChoice, TrainingReport
-from frogzmq.wire.team import Position, Setup
 
 _closed_trainings = 0  # in this process
 

@@ -16,6 +16,8 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from frogzmq.errors import Mismatch
+from frogzmq.fabric.wire.limits import NAME_CHARS, TEAM_DONORS, clip
+from frogzmq.fabric.wire.messages.heartbeats import GONE_PHASES, Heartbeat, StopRequest, TeamPhase
 from frogzmq.team.protocol.connectivity import Connectivity, clique_score
 from frogzmq.team.protocol.events import Finish, MemberInfo, View, names_of
 from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
@@ -23,8 +25,6 @@ from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, 
 from frogzmq.team.protocol.samples import LIKELY_CAUSES
 from frogzmq.team.protocol.setups import Conflict
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, clip
-from frogzmq.wire.messages.heartbeats import GONE_PHASES, Heartbeat, StopRequest, TeamPhase
 
 # After the last step, the members wait this long for a follower, but at most half of their timeout.
 FOLLOWER_WAIT_S = 300.0

@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 
+from frogzmq.fabric.wire.messages.heartbeats import Download, TeamPhase
 from frogzmq.team.protocol.agreement import CatchUp
 from frogzmq.team.protocol.events import Effect, EndTransfer, MemberInfo, Payload, Transfer
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.messages.heartbeats import Download, TeamPhase
 
 # The team waits for a joining member unless each fetch has fewer than this fraction of the previous results.
 GAINING_FACTOR = 0.75

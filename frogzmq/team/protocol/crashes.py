@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from frogzmq.fabric.wire.limits import TEAM_BAD_SAMPLES, TEAM_SUSPECT_RANGES
+from frogzmq.fabric.wire.messages.heartbeats import Crashes
 from frogzmq.team.protocol.events import Effect, Log
 from frogzmq.team.protocol.roster import Roster
-from frogzmq.wire.limits import TEAM_BAD_SAMPLES, TEAM_SUSPECT_RANGES
-from frogzmq.wire.messages.heartbeats import Crashes
 
 
 def merge_crash_reports(roster: Roster, theirs: Crashes, epoch: int, out: list[Effect]) -> None:

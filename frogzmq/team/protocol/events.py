@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeAlias
 
+from frogzmq.base.text import list_some
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, Progress, Status, StopRequest
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.schedule import Spans
-from frogzmq.text import list_some
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import Heartbeat, Progress, Status, StopRequest
-from frogzmq.wire.team import Position
 
 LISTED_MEMBERS = 3
 

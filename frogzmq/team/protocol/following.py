@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
+from frogzmq.fabric.wire.limits import NAME_CHARS, clip
+from frogzmq.fabric.wire.messages.heartbeats import TeamPhase
 from frogzmq.team.protocol.events import Choice, Effect, Log, MemberInfo, View, names_of
 from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS
 from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
-from frogzmq.wire.limits import NAME_CHARS, clip
-from frogzmq.wire.messages.heartbeats import TeamPhase
 
 # A follower works now and then, because only that shows whether its link has become faster. These trials may
 # delay the team by this fraction of its time.

@@ -13,6 +13,15 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, Mismatch
+from frogzmq.fabric.wire.messages.heartbeats import (
+    GONE_PHASES,
+    Crashes,
+    Experiment,
+    Progress,
+    StopRequest,
+    TeamPhase,
+)
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.agreement import Agreement, CatchUp, Decision, KeepWaiting
@@ -27,15 +36,6 @@ from frogzmq.team.protocol.stalls import StallDetector
 from frogzmq.team.protocol.states import ACCEPTED_EVENTS, NEXT_STATE, USER_STATES, Goal, State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.wire.messages.heartbeats import (
-    GONE_PHASES,
-    Crashes,
-    Experiment,
-    Progress,
-    StopRequest,
-    TeamPhase,
-)
-from frogzmq.wire.team import Position, Setup
 
 # when a waiting member first logs the reason, at the start and later, and how often it repeats it
 STARTUP_NOTICE_S = 4.0

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import Choice, MemberInfo, View
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.errors import RankLost
+from frogzmq.fabric.wire.messages.heartbeats import GONE_PHASES, TeamPhase
 from frogzmq.team.protocol.events import MemberInfo, names_of
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
-from frogzmq.wire.messages.heartbeats import GONE_PHASES, TeamPhase
 
 MIN_WORKING_MACHINES = 2  # if a team has followers; one failure then loses no step
 

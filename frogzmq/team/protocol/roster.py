@@ -5,13 +5,9 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
-from frogzmq.team.protocol.pacing import ListeningClock, Pacer
-from frogzmq.team.protocol.setups import Conflict, SetupRegistry
-from frogzmq.team.protocol.timeouts import Timeouts
-from frogzmq.text import plural
-from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
-from frogzmq.wire.messages.heartbeats import (
+from frogzmq.base.text import plural
+from frogzmq.fabric.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
+from frogzmq.fabric.wire.messages.heartbeats import (
     GONE_PHASES,
     Envelope,
     Heartbeat,
@@ -19,6 +15,10 @@ from frogzmq.wire.messages.heartbeats import (
     Status,
     TeamPhase,
 )
+from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
+from frogzmq.team.protocol.pacing import ListeningClock, Pacer
+from frogzmq.team.protocol.setups import Conflict, SetupRegistry
+from frogzmq.team.protocol.timeouts import Timeouts
 
 OUTSIDER_REPORT_DELAY_S = 5.0  # a member that stays outside the team for this long is reported
 AGE_MARGIN_S = 1.0  # a member that is older by more than this certainly started first

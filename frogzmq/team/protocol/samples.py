@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from frogzmq.wire.team import Setup
+from frogzmq.fabric.wire.team import Setup
 
 PROBE_ABSOLUTE_TOLERANCE = 0.01
 PROBE_RELATIVE_TOLERANCE = 0.02

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
+from frogzmq.base.text import list_some
+from frogzmq.fabric.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
+from frogzmq.fabric.wire.messages.heartbeats import Experiment
+from frogzmq.fabric.wire.team import Setup
 from frogzmq.team.protocol.samples import first_difference
 from frogzmq.team.schedule import name_of
-from frogzmq.text import list_some
-from frogzmq.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
-from frogzmq.wire.messages.heartbeats import Experiment
-from frogzmq.wire.team import Setup
 
 SCALE_TOLERANCE = 1e-4  # relative; the order of a sum depends on the processor and the number of threads
 ROUNDED_SCALE_TOLERANCE = 0.01  # for scales that have been rounded to bfloat16

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from frogzmq.fabric.wire.messages.heartbeats import StopRequest
 from frogzmq.team.protocol.states import USER_STATES, State
-from frogzmq.wire.messages.heartbeats import StopRequest
 
 
 class Stepping:

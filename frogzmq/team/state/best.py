@@ -9,11 +9,11 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from frogzmq.client.progress import progress
+from frogzmq.backend.tensors.conversion import host_copy
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.progress import progress
 from frogzmq.team.metrics import as_number
 from frogzmq.team.setup.settings import plain_name
-from frogzmq.tensors.conversion import host_copy
 
 # Members share an evaluation in varying ways, so equal accuracies can differ by this fraction.
 ROUNDING = 1e-6

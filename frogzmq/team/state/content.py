@@ -17,10 +17,10 @@ import numpy as np
 import torch
 
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.digests import digest_chunk
+from frogzmq.backend.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
+from frogzmq.base.digests import digest_chunk
 from frogzmq.errors import ConfigError, WireError
-from frogzmq.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
-from frogzmq.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
+from frogzmq.fabric.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
 
 def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:

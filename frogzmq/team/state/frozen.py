@@ -24,13 +24,13 @@ from frogzmq.algorithms.quantized_layers import (
     quantization_keys,
     stop_repacking,
 )
+from frogzmq.backend.tensors.digests import sample_values, tensor_digest
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import METADATA_KEY, OMITTED_KEY
 from frogzmq.streaming.tensor import StreamedTensor, digest_of
 from frogzmq.team.protocol.setups import FROZEN_MODE, MeanScale, frozen_fields
 from frogzmq.team.setup.settings import plain_name
-from frogzmq.tensors.digests import sample_values, tensor_digest
-from frogzmq.text import list_some
-from frogzmq.wire.team import METADATA_KEY, OMITTED_KEY
 
 logger = logging.getLogger(__name__)
 

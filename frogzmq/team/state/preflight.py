@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.parameters import untrainable_error
 from frogzmq.streaming.tensor import StreamedTensor
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import decode, encode
-from frogzmq.text import list_some
 
 logger = logging.getLogger(__name__)
 

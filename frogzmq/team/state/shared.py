@@ -12,8 +12,10 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import METADATA_KEY
 from frogzmq.team.protocol.setups import PRECISION, field_label, part_label
 from frogzmq.team.setup import settings
 from frogzmq.team.setup.fields import shorten
@@ -28,8 +30,6 @@ from frogzmq.team.state.preflight import (
     reject_offloaded,
     warn_about_unsaved_parameters,
 )
-from frogzmq.text import list_some
-from frogzmq.wire.team import METADATA_KEY
 
 logger = logging.getLogger(__name__)
 

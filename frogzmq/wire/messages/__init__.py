@@ -1,13 +1,9 @@
-"""The definitions of the messages, with one module for each subject.
+"""The messages that a program passes to ``Client.join``."""
 
-Subclasses of ``Control`` travel between peers (``wire.frames``). Subclasses of ``RankJson`` and named tuples
-travel between a process and its own peer (``wire.local``). Field names are part of the wire format. Each
-message has a *kind* number. Kinds are append-only; 34, 35, 42, 49 and 73 to 76 are retired between peers.
-"""
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+__all__ = ["PROTOCOL", "GroupOptions", "Identity", "JoinGroup", "Member"]
 
-__all__ = ["PROTOCOL", "GroupOptions", "Identity", "JoinGroup", "Member"]  # public, for ``Client.join``
-
-PROTOCOL = 30  #: Version of all messages between processes. Both ends of a connection must use the same one.
+# A copy of the fabric's. Workers of every release read this line to notice that their checkout has changed.
+PROTOCOL = 30

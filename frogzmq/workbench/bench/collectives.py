@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from frogzmq.backend.torch_version import all_gather_single, reduce_scatter_single
-from frogzmq.wire.blocks import BLOCK_BYTES, SMALL_GATHER_BYTES
+from frogzmq.fabric.wire.blocks import BLOCK_BYTES, SMALL_GATHER_BYTES
 from frogzmq.workbench.bench.spec import DDP, TENSOR_EXTENTS, Extent
 
 _CHECK_BATCH_NUMEL = 1 << 18

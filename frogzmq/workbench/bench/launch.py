@@ -19,14 +19,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from frogzmq.config import environment
+from frogzmq.base.platform import children, signals, terminal
+from frogzmq.base.platform.files import remove_tree
+from frogzmq.base.platform.network import free_port
+from frogzmq.base.platform.probes import GLOO_ON_LOOPBACK, private_bytes
+from frogzmq.base.platform.processes import descendants_of, is_alive, terminate
+from frogzmq.base.types import Closable
 from frogzmq.errors import FrogError
-from frogzmq.platform import children, signals, terminal
-from frogzmq.platform.files import remove_tree
-from frogzmq.platform.network import free_port
-from frogzmq.platform.probes import GLOO_ON_LOOPBACK, private_bytes
-from frogzmq.platform.processes import descendants_of, is_alive, terminate
-from frogzmq.types import Closable
+from frogzmq.fabric.config import environment
 from frogzmq.workbench.bench import measure, probes
 from frogzmq.workbench.bench.measure import BackendStats, MemorySample, SampleBlock
 from frogzmq.workbench.bench.probes import PeerStatus, query_peer

@@ -13,11 +13,11 @@ import typer
 from rich.console import Console
 from rich.status import Status
 
-from frogzmq.commands import CONTEXT_SETTINGS
-from frogzmq.commands import console as new_console
-from frogzmq.config import as_rate, environment
+from frogzmq.base.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.errors import FrogError
-from frogzmq.files import check_parent_dir, expand_path, write_atomic
+from frogzmq.fabric.config import as_rate, environment
+from frogzmq.fleet.commands import CONTEXT_SETTINGS
+from frogzmq.fleet.commands import console as new_console
 from frogzmq.workbench.bench import report
 from frogzmq.workbench.bench.lan.spec import ALL_REDUCE_SIZES, MODEL_SIZES, LanSpec
 from frogzmq.workbench.bench.launch import LayoutResult, run_layout

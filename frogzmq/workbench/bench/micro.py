@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from frogzmq.digests import CHUNK_BYTES, digest_chunk
-from frogzmq.reduce.kernels import reduce_into
-from frogzmq.types import ReduceOp, dtype_of
+from frogzmq.base.digests import CHUNK_BYTES, digest_chunk
+from frogzmq.base.types import ReduceOp, dtype_of
+from frogzmq.fabric.reduce.kernels import reduce_into
 
 _PASS_BYTES = 32 << 20
 """Bytes processed per pass, chosen to exceed the CPU caches."""

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from frogzmq.config import runtime_dir
-from frogzmq.platform.probes import cpu_seconds, tcp_sockets
+from frogzmq.base.platform.probes import cpu_seconds, tcp_sockets
+from frogzmq.fabric.config import runtime_dir
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.collectives import Case, CollectiveCase, DdpCase
 from frogzmq.workbench.bench.measure import SampleBlock, emit, merge_ranks

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from frogzmq.config import environment
+from frogzmq.base.platform.probes import tcp_sockets
 from frogzmq.errors import FrogError
-from frogzmq.platform.probes import tcp_sockets
-from frogzmq.runtime.control import ControlConnection
+from frogzmq.fabric.config import environment
+from frogzmq.fabric.runtime.control import ControlConnection
 
 
 def allocated_bytes(files: Iterable[str | Path]) -> int:

@@ -10,8 +10,8 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from frogzmq.compat import module_command
-from frogzmq.text import plural
+from frogzmq.base.compat import module_command
+from frogzmq.base.text import plural
 
 DEFAULT_SIZES = (4, 4 << 10, 256 << 10, 4 << 20, 64 << 20)
 """The default tensor sizes in bytes."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from pydantic import BaseModel
 
-from frogzmq.text import plural
+from frogzmq.base.text import plural
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import GLOO, VARIANTS
 

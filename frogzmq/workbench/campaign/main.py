@@ -14,10 +14,10 @@ from typing import Annotated, Any
 
 import typer
 
-from frogzmq.commands import console, new_app
-from frogzmq.config import environment
+from frogzmq.base.files import check_parent_dir, expand_path
 from frogzmq.errors import ConfigError
-from frogzmq.files import check_parent_dir, expand_path
+from frogzmq.fabric.config import environment
+from frogzmq.fleet.commands import console, new_app
 from frogzmq.workbench.campaign.record import Record, read_record, resume_record, versions
 from frogzmq.workbench.campaign.systems import (
     MODES,

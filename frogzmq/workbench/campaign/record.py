@@ -20,9 +20,9 @@ from typing import Any, Literal
 from pydantic import BaseModel, ConfigDict, FiniteFloat, field_serializer
 
 import frogzmq
-from frogzmq.config import as_settings
+from frogzmq.base.files import read_json, write_atomic
 from frogzmq.errors import ConfigError
-from frogzmq.files import read_json, write_atomic
+from frogzmq.fabric.config import as_settings
 from frogzmq.workbench.campaign.systems import RunSpec, Settings, schedule
 from frogzmq.workbench.lab.layout import Layout
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from frogzmq.files import explain_os_errors, write_atomic
+from frogzmq.base.files import explain_os_errors, write_atomic
 from frogzmq.workbench.campaign.figures import LOSS_DIGITS, Cell, SystemStats, cells
 from frogzmq.workbench.campaign.record import Record
 from frogzmq.workbench.campaign.systems import GLOO

@@ -14,8 +14,8 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
-from frogzmq.compat import module_command
-from frogzmq.text import format_duration
+from frogzmq.base.compat import module_command
+from frogzmq.base.text import format_duration
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import RunSpec
 from frogzmq.workbench.lab.emulator import LabError

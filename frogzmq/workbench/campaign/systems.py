@@ -7,9 +7,9 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from frogzmq.base.text import plural
+from frogzmq.base.types import Mode, Order
 from frogzmq.errors import ConfigError
-from frogzmq.text import plural
-from frogzmq.types import Mode, Order
 from frogzmq.workbench.lab.layout import Congestion
 
 GLOO = "gloo"

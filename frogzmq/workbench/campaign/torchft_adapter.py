@@ -12,8 +12,8 @@ from torch.optim import SGD
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
-from frogzmq.addresses import source_addresses
-from frogzmq.config import environment
+from frogzmq.fabric.addresses import source_addresses
+from frogzmq.fabric.config import environment
 
 LIGHTHOUSE_PORT = 29510
 # The timeout is long because, on a slow link, torchft's control messages queue behind the tensors.

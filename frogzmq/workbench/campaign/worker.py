@@ -24,8 +24,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import frogzmq
 from frogzmq import hooks
-from frogzmq.config import locate_runtime_dir
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.config import locate_runtime_dir
 from frogzmq.workbench.bench.probes import query_peer
 from frogzmq.workbench.campaign.runner import RESULT_PREFIX
 from frogzmq.workbench.campaign.systems import NON_DDP_VARIANTS, TORCHFT, RunSpec, Settings, parse_system

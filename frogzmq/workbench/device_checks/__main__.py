@@ -19,10 +19,15 @@ from typing import Any
 import torch
 
 import frogzmq
-from frogzmq.client.client import Client
+from frogzmq.backend.tensors.accelerator import (
+    accelerator_of,
+    available_accelerator,
+    describe_device,
+    is_accelerator,
+)
+from frogzmq.base.platform import processes
 from frogzmq.errors import ConfigError
-from frogzmq.platform import processes
-from frogzmq.tensors.accelerator import accelerator_of, available_accelerator, describe_device, is_accelerator
+from frogzmq.fabric.client.client import Client
 from frogzmq.workbench.device_checks.backend import check_collectives, check_ddp
 from frogzmq.workbench.device_checks.gradients import check_gradients
 from frogzmq.workbench.device_checks.rank import CPU, Rank, WrongResult

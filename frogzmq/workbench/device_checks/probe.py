@@ -14,12 +14,12 @@ from concurrent.futures import wait
 from importlib.util import find_spec
 from pathlib import Path
 
-from frogzmq import platform
+from frogzmq.base import platform
+from frogzmq.base.findings import Finding
 from frogzmq.errors import ConfigError
-from frogzmq.findings import Finding
-from frogzmq.remote import accelerators
-from frogzmq.remote.concurrency import in_background
-from frogzmq.remote.unused_gpus import explain_unused_gpus
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fleet.remote.concurrency import in_background
+from frogzmq.fleet.remote.unused_gpus import explain_unused_gpus
 
 TIMEOUT_S = accelerators.TIMEOUT_S  # for each process
 EXIT_TIMEOUT_S = 2.0  # a process that is stuck in a driver may survive being killed

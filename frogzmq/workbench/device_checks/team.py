@@ -12,11 +12,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from frogzmq.backend.tensors.packing import copy_all, host_copies
 from frogzmq.team.gradients import replica
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.team import Team
-from frogzmq.tensors.packing import copy_all, host_copies
 from frogzmq.workbench.device_checks.rank import (
     BATCH_SIZE,
     CPU,

@@ -13,8 +13,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from frogzmq.config import set_for_children
-from frogzmq.memory.arena import arena_directories, remove_stale_arena
+from frogzmq.fabric.config import set_for_children
+from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab, enter_machine

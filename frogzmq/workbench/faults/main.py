@@ -22,8 +22,8 @@ from typing import Annotated, Any
 import psutil
 import typer
 
+from frogzmq.base.platform import signals
 from frogzmq.errors import ConfigError
-from frogzmq.platform import signals
 from frogzmq.workbench.campaign.systems import WorkloadName
 from frogzmq.workbench.faults.harness import MemberEvent, TeamHarness
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig, history, verify

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from frogzmq.client.progress import progress
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.client.progress import progress
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.team import Team
 from frogzmq.workbench.campaign import workloads

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from frogzmq.config import xdg_dir
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.fabric.config import xdg_dir
 from frogzmq.workbench.lab.layout import Host, Layout, PathConditions, SharedUplink
 
 SOURCE = Path(__file__).with_name("emulator.c")

@@ -20,12 +20,12 @@ from pathlib import Path
 from types import FrameType
 from typing import cast
 
-from frogzmq.config import as_settings
+from frogzmq.base.files import read_json, write_atomic
+from frogzmq.base.platform import IS_LINUX, signals
+from frogzmq.base.platform.processes import command_line_of, terminate
+from frogzmq.base.types import Closable
 from frogzmq.errors import ConfigError
-from frogzmq.files import read_json, write_atomic
-from frogzmq.platform import IS_LINUX, signals
-from frogzmq.platform.processes import command_line_of, terminate
-from frogzmq.types import Closable
+from frogzmq.fabric.config import as_settings
 from frogzmq.workbench.lab import namespaces
 from frogzmq.workbench.lab.emulator import Emulator, LabError
 from frogzmq.workbench.lab.layout import MTU, Congestion, Layout

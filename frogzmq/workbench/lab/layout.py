@@ -13,7 +13,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from frogzmq.config import (
+from frogzmq.base.files import find_toml
+from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import (
     Rate,
     as_bytes,
     as_fraction,
@@ -23,8 +25,6 @@ from frogzmq.config import (
     environment,
     read_settings,
 )
-from frogzmq.errors import ConfigError
-from frogzmq.files import find_toml
 
 MTU = 1500
 MAX_HOSTS = 32

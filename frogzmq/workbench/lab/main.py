@@ -11,9 +11,9 @@ from typing import Annotated, cast
 
 import typer
 
-from frogzmq.commands import new_app
-from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import as_bytes
+from frogzmq.fleet.commands import new_app
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
 from frogzmq.workbench.lab.layout import Congestion, Host, Layout, SharedUplink, known_layouts, load_layout

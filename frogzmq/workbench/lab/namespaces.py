@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 
-from frogzmq.platform.processes import terminate
+from frogzmq.base.platform.processes import terminate
 from frogzmq.workbench.lab.emulator import LabError
 
 COMMAND_TIMEOUT_S = 20.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from frogzmq.addresses import DEFAULT_PORT, tcp_endpoint
-from frogzmq.keys import keys
-from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.fabric.addresses import DEFAULT_PORT, tcp_endpoint
+from frogzmq.fabric.keys import keys
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 
 
 def pair_machines(runtime_dirs: Sequence[Path], addresses: Sequence[str], settings: str = "") -> None:

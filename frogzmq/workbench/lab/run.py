@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from frogzmq.config import environment
-from frogzmq.platform.processes import terminate
+from frogzmq.base.platform.processes import terminate
+from frogzmq.fabric.config import environment
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 
 MASTER_PORT = 29500

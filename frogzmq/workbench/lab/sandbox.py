@@ -13,8 +13,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from frogzmq.config import environment, set_for_children
 from frogzmq.errors import FrogError
+from frogzmq.fabric.config import environment, set_for_children
 from frogzmq.workbench.lab.lab import Lab, default_congestion_control
 from frogzmq.workbench.lab.layout import Layout, load_layout
 

@@ -21,22 +21,22 @@ from typing import Any, get_args
 import numpy as np
 from blake3 import blake3
 
-from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import address_of
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.chunk_receiver import ChunkReceiver, EncodedChunk
-from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.workers import Outcome
-from frogzmq.digests import tensor_root
+from frogzmq.base.digests import tensor_root
+from frogzmq.base.types import ConnId, Descriptor, GroupId, Mode, Order, PeerId
 from frogzmq.errors import FrogError, from_code
-from frogzmq.memory.op_buffers import DataPlane
-from frogzmq.types import ConnId, Descriptor, GroupId, Mode, Order, PeerId
-from frogzmq.wire.blocks import Sparsifier, decode_sparse, encode_sparse
-from frogzmq.wire.frames import ChunkHeader, encode
-from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages.base import Identity, Message
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.core import effects, events
+from frogzmq.fabric.core.connections.contact import address_of
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.chunk_receiver import ChunkReceiver, EncodedChunk
+from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.daemon.workers import Outcome
+from frogzmq.fabric.memory.op_buffers import DataPlane
+from frogzmq.fabric.wire.blocks import Sparsifier, decode_sparse, encode_sparse
+from frogzmq.fabric.wire.frames import ChunkHeader, encode
+from frogzmq.fabric.wire.limits import INLINE_BYTES
+from frogzmq.fabric.wire.messages.base import Identity, Message
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World
 

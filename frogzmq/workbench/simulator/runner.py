@@ -15,9 +15,9 @@ from functools import partial
 from statistics import median
 from typing import Any
 
-from frogzmq.core.gossip.members import DEAD
-from frogzmq.core.gossip.runtime import MemberDeparted, MemberJoined, MemberSuspected, Notice
-from frogzmq.types import PeerId
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.gossip.members import DEAD
+from frogzmq.fabric.core.gossip.runtime import MemberDeparted, MemberJoined, MemberSuspected, Notice
 from frogzmq.workbench.simulator.scenario import Event, Scenario
 from frogzmq.workbench.simulator.swarm import Node, Swarm
 

@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
-from frogzmq.config import Rate, as_fraction, as_lowercase, as_seconds, environment, read_settings
-from frogzmq.files import find_toml
+from frogzmq.base.files import find_toml
+from frogzmq.fabric.config import Rate, as_fraction, as_lowercase, as_seconds, environment, read_settings
 
 MAX_PEERS = 20_000
 

@@ -19,8 +19,9 @@ from typing import Any
 
 from blake3 import blake3
 
-from frogzmq.core.gossip.anti_entropy import TableDigest
-from frogzmq.core.gossip.members import (
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.gossip.anti_entropy import TableDigest
+from frogzmq.fabric.core.gossip.members import (
     MONITOR_RINGS,
     RingNeighbors,
     bucket_of,
@@ -29,11 +30,10 @@ from frogzmq.core.gossip.members import (
     member_hash,
     positions,
 )
-from frogzmq.core.gossip.runtime import Notice
-from frogzmq.core.gossip.swim import Swim
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.base import Control, Identity
-from frogzmq.wire.messages.membership import (
+from frogzmq.fabric.core.gossip.runtime import Notice
+from frogzmq.fabric.core.gossip.swim import Swim
+from frogzmq.fabric.wire.messages.base import Control, Identity
+from frogzmq.fabric.wire.messages.membership import (
     Alive,
     AskCards,
     Card,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from support.cells import MODES, Call, all_calls, expected, run_calls
 from support.pool import MACHINES, Pool
 
-from frogzmq.types import OpKind, ReduceOp
+from frogzmq.base.types import OpKind, ReduceOp
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 SMALL = (0, 1, 7, 1000)

@@ -185,7 +185,7 @@ def test_mismatch_is_reported_after_the_broadcast_root_has_returned(
 def confirm_timeout(seconds: float) -> Iterator[None]:
     """Set how long destroying groups waits for the other ranks, starting with a new deadline."""
     with (
-        mock.patch("frogzmq.client.group.CONFIRM_TIMEOUT_S", seconds),
+        mock.patch("frogzmq.fabric.client.group.CONFIRM_TIMEOUT_S", seconds),
         mock.patch.object(dist.group.WORLD._group.client, "patient_until", -math.inf),
     ):
         yield
@@ -242,7 +242,7 @@ def broadcast_and_leave(rank: int, size: int, straggles: bool) -> None:
     with confirm_timeout(0.2 if straggles else HOUR_S):
         dist.destroy_process_group(groups[0])
         # The other groups share the deadline of the first. One that started its own would wait for an hour.
-        with mock.patch("frogzmq.client.group.CONFIRM_TIMEOUT_S", HOUR_S):
+        with mock.patch("frogzmq.fabric.client.group.CONFIRM_TIMEOUT_S", HOUR_S):
             for group in groups[1:]:
                 dist.destroy_process_group(group)
     set_flag(f"destroyed {rank}")

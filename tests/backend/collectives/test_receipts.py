@@ -21,7 +21,7 @@ VERIFY: dict[str, object] = {"verify": True}
 
 def flip_one_bit(seq_to_flip: int) -> Any:
     """Corrupt one bit of one operation's result in this process. Return a function that undoes the patch."""
-    from frogzmq.client.handles import OpHandle
+    from frogzmq.fabric.client.handles import OpHandle
 
     put = OpHandle.put
 

@@ -20,7 +20,7 @@ from frogzmq import errors
 from frogzmq.backend.create import PeerLiveness
 from frogzmq.backend.rendezvous import new_group
 from frogzmq.backend.rendezvous.new_group import Liveness, RankRendezvous, ThisProcess
-from frogzmq.wire.messages.groups import GroupAnswer
+from frogzmq.fabric.wire.messages.groups import GroupAnswer
 
 KERNELS = ["here", "there"]
 

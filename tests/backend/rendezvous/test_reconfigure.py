@@ -18,9 +18,9 @@ from support.waiting import wait_until
 
 from frogzmq import errors
 from frogzmq.backend.rendezvous.init_method import num_nodes_waiting
-from frogzmq.client.client import Client
-from frogzmq.config import store_variable
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.config import store_variable
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

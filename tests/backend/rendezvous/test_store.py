@@ -18,9 +18,9 @@ from support.ports import free_port
 
 from frogzmq.backend.errors import ConfigError
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.client import Client
-from frogzmq.wire.limits import VALUE_BYTES
-from frogzmq.wire.messages.jobs import JobFormed, JobJoin
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.limits import VALUE_BYTES
+from frogzmq.fabric.wire.messages.jobs import JobFormed, JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

@@ -25,15 +25,15 @@ from torch._C._distributed_c10d import HashStore
 
 from frogzmq import __version__
 from frogzmq.backend.rendezvous import new_group
-from frogzmq.client import client
 from frogzmq.errors import VersionMismatch
-from frogzmq.wire import messages
-from frogzmq.wire.messages import PROTOCOL, session
+from frogzmq.fabric.client import client
+from frogzmq.fabric.wire import messages
+from frogzmq.fabric.wire.messages import PROTOCOL, session
 
 pytestmark = pytest.mark.torch
 NEXT_PROTOCOL = PROTOCOL + 1
 REFUSAL_LIMIT_S = 5.0
-PATCH_PROTOCOL = f"import frogzmq.wire.messages as m; m.PROTOCOL = {NEXT_PROTOCOL}"
+PATCH_PROTOCOL = f"import frogzmq.fabric.wire.messages as m; m.PROTOCOL = {NEXT_PROTOCOL}"
 
 
 @contextmanager

@@ -8,8 +8,8 @@ import pytest
 import torch
 from support.waiting import DEADLINE_S
 
+from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import GroupBroken
-from frogzmq.tensors.handoff import Handoff
 
 pytestmark = pytest.mark.torch
 ON_GPU = [SimpleNamespace(device=torch.device("cuda", 0))]

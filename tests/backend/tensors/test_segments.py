@@ -16,7 +16,7 @@ from support.pool import Pool, set_flag, wait_for_flags
 from support.waiting import HOUR_S, wait_until
 
 import frogzmq
-from frogzmq.client.segments import MAX_SEGMENTS_IN_FLIGHT, NETWORK_SEGMENTS_IN_FLIGHT
+from frogzmq.fabric.client.segments import MAX_SEGMENTS_IN_FLIGHT, NETWORK_SEGMENTS_IN_FLIGHT
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

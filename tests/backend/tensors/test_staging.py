@@ -11,7 +11,7 @@ from support.fleet import ROOT
 from torch.utils._device import _device_constructors
 
 from frogzmq.backend.buffers import output_buffers, premultiplied
-from frogzmq.tensors.conversion import read_bytes
+from frogzmq.backend.tensors.conversion import read_bytes
 
 pytestmark = pytest.mark.torch
 

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-from frogzmq.tensors.conversion import as_bytes
+from frogzmq.backend.tensors.conversion import as_bytes
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 R = dist.ReduceOp

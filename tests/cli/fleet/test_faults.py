@@ -99,7 +99,7 @@ class Upgrade:
             )
         else:
             name, function, call = STEPS[step]
-            self.append(f"fleet/{name}", HOLD.format(function=function, call=call))
+            self.append(f"fleet/install/{name}", HOLD.format(function=function, call=call))
         command = start_frogzmq(self.laptop, "upgrade", "--on", "all")
         wait_until(lambda: (self.machine.home / "held").exists() or command.poll(), step, COMMAND_TIMEOUT_S)
         assert command.poll() is None, command.stdout.read()
@@ -157,7 +157,7 @@ def test_a_cut_connection(upgrade, step):
 
 @pytest.mark.soak
 def test_a_closed_laptop_ends_the_drain(upgrade):
-    upgrade.append("fleet/ssh.py", "SILENCE_TIMEOUT_S = 15\n")
+    upgrade.append("fleet/install/ssh.py", "SILENCE_TIMEOUT_S = 15\n")
     command = upgrade.start_until("drain")
     ssh = find_process(upgrade.laptop, "^ssh ")
     ssh.suspend()
@@ -198,7 +198,7 @@ def test_a_full_disk(upgrade, step):
 @pytest.mark.table("ssh")
 def test_a_build_that_cannot_be_imported_or_does_not_start(upgrade):
     worker = worker_of(upgrade.machine)
-    upgrade.append("remote/worker/main.py", "import no_such_module\n")
+    upgrade.append("fleet/remote/worker/main.py", "import no_such_module\n")
     output = upgrade.run(1)
     assert "The new build cannot be imported" in output
     assert "no_such_module" in output
@@ -207,7 +207,7 @@ def test_a_build_that_cannot_be_imported_or_does_not_start(upgrade):
     upgrade.assert_runs(upgrade.old)
 
     queue = contents(state_of(upgrade.machine) / "worker/queue")
-    upgrade.append("remote/worker/main.py", MIGRATE_AND_FAIL)
+    upgrade.append("fleet/remote/worker/main.py", MIGRATE_AND_FAIL)
     output = upgrade.run(1)
     assert "a bug in the new build" in output
     assert "were restored" in output

@@ -12,7 +12,7 @@ from support.upgrades import find_process, finish, frogzmq, pip_install, read_un
 from support.waiting import wait_until
 from support.wheelhouse import NEXT_PROTOCOL, ROOT, build_wheel, pack_installed
 
-from frogzmq.remote import huggingface
+from frogzmq.fleet.remote import huggingface
 
 pytestmark = [pytest.mark.soak, pytest.mark.netns, pytest.mark.timeout(3600)]
 

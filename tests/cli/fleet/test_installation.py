@@ -10,7 +10,7 @@ import pytest
 from support.upgrades import contents
 from support.wheelhouse import ROOT
 
-from frogzmq.fleet import bundle
+from frogzmq.fleet.install import bundle
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -20,7 +20,7 @@ import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
 sys.modules["tomllib"] = None  # Python 3.10 needs a dependency for it
-from frogzmq.fleet import bootstrap, installation
+from frogzmq.fleet.install import bootstrap, installation
 installation._IMPORT_CHECK = "pass"
 new = installation.Installation(Path("bundle.pyz").absolute(), print)
 with new.exclusive():

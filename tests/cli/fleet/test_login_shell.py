@@ -6,11 +6,11 @@ import subprocess
 import pytest
 
 from frogzmq.errors import ConfigError
-from frogzmq.fleet import login_shell
-from frogzmq.fleet.login_shell import FOLLOWED, follow_login
-from frogzmq.keys.keys import load_or_create
-from frogzmq.ssh.destination import Destination
-from frogzmq.ssh.logins import Login, find_login
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.ssh.destination import Destination
+from frogzmq.fabric.ssh.logins import Login, find_login
+from frogzmq.fleet.install import login_shell
+from frogzmq.fleet.install.login_shell import FOLLOWED, follow_login
 
 GPUS = "CUDA_VISIBLE_DEVICES"
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from frogzmq.errors import PeerUnreachable
-from frogzmq.fleet import rollout
+from frogzmq.fleet.install import rollout
 
 BUSY, IDLE, LOST = ["job train.py"], [], PeerUnreachable("The connection was lost.")
 

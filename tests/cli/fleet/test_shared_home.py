@@ -8,9 +8,9 @@ from typer.testing import CliRunner
 
 from frogzmq.cli import service
 from frogzmq.cli.main import app
-from frogzmq.fleet import systemd
-from frogzmq.keys.keys import format_key, load_or_create
-from frogzmq.runtime import directories
+from frogzmq.fabric.keys.keys import format_key, load_or_create
+from frogzmq.fabric.runtime import directories
+from frogzmq.fleet.install import systemd
 
 pytestmark = pytest.mark.linux
 

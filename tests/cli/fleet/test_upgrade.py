@@ -19,7 +19,7 @@ from support.upgrades import (
 from support.waiting import wait_until
 from support.wheelhouse import NEXT_PROTOCOL, build_wheel
 
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages import PROTOCOL
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns, pytest.mark.timeout(900)]
 

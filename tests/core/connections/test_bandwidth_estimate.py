@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from frogzmq.core.connections.contact import AMPLE_BPS, BandwidthEstimate
+from frogzmq.fabric.core.connections.contact import AMPLE_BPS, BandwidthEstimate
 
 
 def test_estimate_is_the_maximum_of_the_recent_samples() -> None:

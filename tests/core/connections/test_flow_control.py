@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.peernet import identity
 
-from frogzmq.core.connections.flow_control import MIN_COST, STALL_TIMEOUT_S, FlowControl
-from frogzmq.core.effects import Effect, Send, SendChunk
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.frames import ChunkHeader
-from frogzmq.wire.messages.connections import Credit
+from frogzmq.base.types import Digest, GroupId, PeerId, Role
+from frogzmq.fabric.core.connections.flow_control import MIN_COST, STALL_TIMEOUT_S, FlowControl
+from frogzmq.fabric.core.effects import Effect, Send, SendChunk
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.frames import ChunkHeader
+from frogzmq.fabric.wire.messages.connections import Credit
 
 BOB = PeerId("b" * 16)
 GID = GroupId(bytes(16))

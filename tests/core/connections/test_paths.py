@@ -7,15 +7,24 @@ from random import Random
 import pytest
 from support.peernet import identity
 
-from frogzmq.core.connections.contact import INBOUND_SCHEME
-from frogzmq.core.connections.dialer import MAX_SEARCH_INTERVAL_S
-from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
-from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
-from frogzmq.core.events import LinkDown, LinkFault, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.connections import Hello, Ping, Pong, Welcome
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME
+from frogzmq.fabric.core.connections.dialer import MAX_SEARCH_INTERVAL_S
+from frogzmq.fabric.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
+from frogzmq.fabric.core.connections.table import PeerTable
+from frogzmq.fabric.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
+from frogzmq.fabric.core.events import (
+    LinkDown,
+    LinkFault,
+    LinkReceived,
+    LinkUp,
+    PeerDown,
+    PeerUp,
+    Received,
+    Tick,
+)
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.connections import Hello, Ping, Pong, Welcome
 
 CABLE = Route("eth0", same_subnet=True, speed=1e9)
 FAST_CABLE = Route("eth1", same_subnet=True, mtu=9000, speed=1e10)

@@ -10,16 +10,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.peernet import Network, identity
 
-from frogzmq.core.connections.contact import RateMeter, RttEstimate
-from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
-from frogzmq.core.events import LinkDown, LinkFault, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
-from frogzmq.core.settings import CoreSettings
+from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
-from frogzmq.types import PeerId
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.connections import Bye, Hello, Ping, Pong, Refuse, Welcome
+from frogzmq.fabric.core.connections.contact import RateMeter, RttEstimate
+from frogzmq.fabric.core.connections.table import PeerTable
+from frogzmq.fabric.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
+from frogzmq.fabric.core.events import (
+    LinkDown,
+    LinkFault,
+    LinkReceived,
+    LinkUp,
+    PeerDown,
+    PeerUp,
+    Received,
+    Tick,
+)
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.connections import Bye, Hello, Ping, Pong, Refuse, Welcome
 
 ALICE = identity(1, "alice")
 BOB = identity(2, "bob")

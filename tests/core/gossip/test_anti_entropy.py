@@ -9,11 +9,17 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, TableDigest, bucket_for, hash_of
-from frogzmq.core.gossip.runtime import Runtime
-from frogzmq.types import PeerId
-from frogzmq.wire.limits import SYNC_ROWS
-from frogzmq.wire.messages.membership import Compare, Compared, Digests, TableId
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.gossip.anti_entropy import (
+    AntiEntropy,
+    ReplicatedTable,
+    TableDigest,
+    bucket_for,
+    hash_of,
+)
+from frogzmq.fabric.core.gossip.runtime import Runtime
+from frogzmq.fabric.wire.limits import SYNC_ROWS
+from frogzmq.fabric.wire.messages.membership import Compare, Compared, Digests, TableId
 
 OTHER = PeerId("0" * 16)
 

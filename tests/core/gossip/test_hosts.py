@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from frogzmq.core.effects import Effect, SaveKnownHosts
-from frogzmq.core.gossip.anti_entropy import AntiEntropy
-from frogzmq.core.gossip.hosts import HostTable
-from frogzmq.core.gossip.runtime import Runtime
-from frogzmq.keys.keys import peer_id_of
-from frogzmq.keys.known_hosts import KnownHost, KnownHostsData
-from frogzmq.wire import frames, limits
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.membership import Compare, Compared, Digests
-from frogzmq.wire.messages.pairing import HostRecord, HostRecords
+from frogzmq.fabric.core.effects import Effect, SaveKnownHosts
+from frogzmq.fabric.core.gossip.anti_entropy import AntiEntropy
+from frogzmq.fabric.core.gossip.hosts import HostTable
+from frogzmq.fabric.core.gossip.runtime import Runtime
+from frogzmq.fabric.keys.keys import peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHost, KnownHostsData
+from frogzmq.fabric.wire import frames, limits
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.membership import Compare, Compared, Digests
+from frogzmq.fabric.wire.messages.pairing import HostRecord, HostRecords
 
 
 def key_of(number: int) -> str:

@@ -6,9 +6,9 @@ from random import Random
 
 from support.peernet import identity
 
-from frogzmq.core.gossip.members import ALIVE, SUSPECT
-from frogzmq.core.gossip.swim import Swim
-from frogzmq.wire.messages.membership import Alive, AskCards, Card, News, Probe
+from frogzmq.fabric.core.gossip.members import ALIVE, SUSPECT
+from frogzmq.fabric.core.gossip.swim import Swim
+from frogzmq.fabric.wire.messages.membership import Alive, AskCards, Card, News, Probe
 
 ME, NEIGHBOR, LATE = (identity(number, f"m{number}") for number in (1, 2, 3))
 

@@ -10,12 +10,12 @@ import random
 import pytest
 from support.swarms import RecordingSwarm
 
-from frogzmq.core.gossip.members import ALIVE, DEAD, LEFT, MAX_GONE, first_incarnation
-from frogzmq.core.gossip.runtime import LAN, MemberDeparted, MemberJoined, MemberSuspected
-from frogzmq.core.gossip.swim import Swim
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.membership import AskCards, News
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.gossip.members import ALIVE, DEAD, LEFT, MAX_GONE, first_incarnation
+from frogzmq.fabric.core.gossip.runtime import LAN, MemberDeparted, MemberJoined, MemberSuspected
+from frogzmq.fabric.core.gossip.swim import Swim
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.membership import AskCards, News
 
 
 def test_all_members_detect_an_unresponsive_machine_within_ten_seconds_without_false_positives() -> None:

@@ -9,15 +9,16 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.gossip.dissemination import (
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.gossip.dissemination import (
     Dissemination,
     Suspicion,
     UpdateQueue,
     retransmit_limit,
     sanitize_reason,
 )
-from frogzmq.core.gossip.failure_detector import INITIAL_COORDINATES, round_trip, update_coordinates
-from frogzmq.core.gossip.members import (
+from frogzmq.fabric.core.gossip.failure_detector import INITIAL_COORDINATES, round_trip, update_coordinates
+from frogzmq.fabric.core.gossip.members import (
     ALIVE,
     DEAD,
     LEFT,
@@ -27,10 +28,9 @@ from frogzmq.core.gossip.members import (
     first_incarnation,
     same_process,
 )
-from frogzmq.core.gossip.runtime import LAN, WAN, Runtime, timing_for
-from frogzmq.types import PeerId
-from frogzmq.wire.limits import WORST_HEALTH_SCORE
-from frogzmq.wire.messages.base import Identity
+from frogzmq.fabric.core.gossip.runtime import LAN, WAN, Runtime, timing_for
+from frogzmq.fabric.wire.limits import WORST_HEALTH_SCORE
+from frogzmq.fabric.wire.messages.base import Identity
 
 
 def peer_id(number: int) -> PeerId:
@@ -230,6 +230,6 @@ def test_failed_member_is_forgotten_after_the_retention_period() -> None:
 @settings(deadline=None)
 @given(st.text())
 def test_sanitized_reason_is_always_valid_on_the_wire(text: str) -> None:
-    from frogzmq.wire.messages.membership import News
+    from frogzmq.fabric.wire.messages.membership import News
 
     News(rows=[(ME, 1, 2, ME, sanitize_reason(text))])

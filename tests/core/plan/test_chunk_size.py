@@ -2,9 +2,9 @@
 
 import pytest
 
-from frogzmq.core.plan import make_hosts, make_plan, slowest_rate
-from frogzmq.core.plan.chunk_size import CHUNK_COST_S, INTERNET_BPS, LAN_BPS, best_chunk_bytes
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.core.plan import make_hosts, make_plan, slowest_rate
+from frogzmq.fabric.core.plan.chunk_size import CHUNK_COST_S, INTERNET_BPS, LAN_BPS, best_chunk_bytes
 
 MIB = 1 << 20
 

@@ -10,9 +10,9 @@ from support.plans import PlanExecutor, plans
 from support.reference import reference, results
 from support.samples import cells, sample
 
-from frogzmq.core.plan import Plan, make_hosts, make_plan
-from frogzmq.reduce.kernels import reduce_into
-from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
+from frogzmq.fabric.core.plan import Plan, make_hosts, make_plan
+from frogzmq.fabric.reduce.kernels import reduce_into
 
 
 def execute(plan: Plan, inputs: list[np.ndarray]) -> PlanExecutor:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import make_hosts, make_plan
-from frogzmq.core.plan.build import LARGE_TENSOR_CHUNKS
-from frogzmq.core.plan.ring import ring_chunk_nbytes, ring_ranges
-from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.fabric.core.plan import make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import LARGE_TENSOR_CHUNKS
+from frogzmq.fabric.core.plan.ring import ring_chunk_nbytes, ring_ranges
 
 
 def test_ring_chunk_sizes_match_gloo() -> None:

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.plans import itemsize, plans
 
-from frogzmq.core.plan import Machine, make_hosts, make_plan
-from frogzmq.core.plan.build import resolve_mode
-from frogzmq.core.plan.spans import ALIGN, split_spans
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 from frogzmq.errors import Mismatch
-from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.fabric.core.plan import Machine, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import resolve_mode
+from frogzmq.fabric.core.plan.spans import ALIGN, split_spans
 
 DTYPES = ("uint8", "float16", "float32", "float64", "complex128")
 

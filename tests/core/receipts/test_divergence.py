@@ -10,9 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.receipts import OpDigests, compare, describe, digest_parts, receipt_digest
-from frogzmq.digests import CHUNK_BYTES, TensorHasher, digest_chunk, tensor_root
-from frogzmq.types import Digest
+from frogzmq.base.digests import CHUNK_BYTES, TensorHasher, digest_chunk, tensor_root
+from frogzmq.base.types import Digest
+from frogzmq.fabric.core.collectives.receipts import (
+    OpDigests,
+    compare,
+    describe,
+    digest_parts,
+    receipt_digest,
+)
 
 
 def digest_of(text: str) -> Digest:

@@ -3,9 +3,9 @@
 import pytest
 from support.store_network import Network, chunks_of
 
-from frogzmq.core import events
-from frogzmq.core.store.fetcher import MAX_UNDELIVERED_BYTES
-from frogzmq.wire.content import CUT_BYTES
+from frogzmq.fabric.core import events
+from frogzmq.fabric.core.store.fetcher import MAX_UNDELIVERED_BYTES
+from frogzmq.fabric.wire.content import CUT_BYTES
 
 MB = 1e6
 SEEDS = range(3)

@@ -4,8 +4,8 @@ from functools import partial
 
 from support.cluster_life import PairedCluster
 
-from frogzmq.wire import limits
-from frogzmq.wire.messages.store import Holding
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.store import Holding
 
 
 def publish(cluster, name, *numbers):

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from frogzmq.core.connections.contact import AMPLE_BPS, BandwidthEstimate
-from frogzmq.core.settings import Counters
-from frogzmq.daemon.bandwidth.ack_meter import MAX_PENDING_MARKS, STALLED_S, AckMeter, StreamId
-from frogzmq.daemon.bandwidth.scheduler import Lane, LaneSet, SendScheduler
+from frogzmq.fabric.core.connections.contact import AMPLE_BPS, BandwidthEstimate
+from frogzmq.fabric.core.settings import Counters
+from frogzmq.fabric.daemon.bandwidth.ack_meter import MAX_PENDING_MARKS, STALLED_S, AckMeter, StreamId
+from frogzmq.fabric.daemon.bandwidth.scheduler import Lane, LaneSet, SendScheduler
 
 STEP_S = 0.005
 MIB = 1 << 20

@@ -22,11 +22,11 @@ GIGABYTE = 1 << 30
 RANK = """
 import json, os, sys
 import numpy as np
-from frogzmq.client import Client
-from frogzmq.types import Descriptor
-from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client
+from frogzmq.base.types import Descriptor
+from frogzmq.base.types import OpKind, ReduceOp
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 rank, gid, small, large = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 client = Client(os.environ["FROGZMQ_RUNTIME_DIR"])

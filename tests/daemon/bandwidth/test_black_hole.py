@@ -12,7 +12,8 @@ from support.fleet import Fleet
 from support.tcp import needs_tcp_statistics
 from support.waiting import wait_until
 
-from frogzmq.daemon.bandwidth.mtu import (
+from frogzmq.base.platform.tcp import TcpInfo, limit_mss
+from frogzmq.fabric.daemon.bandwidth.mtu import (
     MIN_LOST_PROBES,
     MIN_RETRANSMITS,
     NAT_IDLE_S,
@@ -23,7 +24,6 @@ from frogzmq.daemon.bandwidth.mtu import (
     MtuProbe,
     StallAnalyzer,
 )
-from frogzmq.platform.tcp import TcpInfo, limit_mss
 
 BOB = "10.0.0.2"
 BULK = (BOB, 29650, 5001)

@@ -10,9 +10,10 @@ import pytest
 from support.waiting import DEADLINE_S
 from support.wire_samples import CHUNK
 
-from frogzmq.core.connections.contact import AMPLE_BPS
-from frogzmq.daemon.bandwidth import compression as compression_module
-from frogzmq.daemon.bandwidth.compression import (
+from frogzmq.base.types import Role
+from frogzmq.fabric.core.connections.contact import AMPLE_BPS
+from frogzmq.fabric.daemon.bandwidth import compression as compression_module
+from frogzmq.fabric.daemon.bandwidth.compression import (
     SKIP_AFTER_INCOMPRESSIBLE,
     SLOW_LINK_BPS,
     Compressor,
@@ -20,9 +21,8 @@ from frogzmq.daemon.bandwidth.compression import (
     FastLinkPolicy,
     is_slow_link,
 )
-from frogzmq.types import Role
-from frogzmq.wire.floats import decompress_floats
-from frogzmq.wire.frames import encode_tag_and_dtype
+from frogzmq.fabric.wire.floats import decompress_floats
+from frogzmq.fabric.wire.frames import encode_tag_and_dtype
 
 NOISE = np.random.default_rng(1).standard_normal(5000).astype("<f4").view(np.uint8)
 HEADER = CHUNK._replace(size=len(NOISE))

@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from frogzmq.core.connections.contact import AMPLE_BPS, BandwidthEstimate
-from frogzmq.daemon.bandwidth.meter import UplinkMeter
-from frogzmq.platform.tcp import TcpInfo
+from frogzmq.base.platform.tcp import TcpInfo
+from frogzmq.fabric.core.connections.contact import AMPLE_BPS, BandwidthEstimate
+from frogzmq.fabric.daemon.bandwidth.meter import UplinkMeter
 
 
 @pytest.mark.parametrize(("acked_per_s", "rates"), [(0, set()), (1_000_000, {8})])
@@ -101,8 +101,10 @@ def test_saturated_uplink_is_measured_while_another_machine_gets_small_chunks(
 def test_connection_may_close_while_it_is_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         pass
-    monkeypatch.setattr("frogzmq.daemon.bandwidth.meter.connections", lambda: [(closed, ("gone", 1), True)])
-    monkeypatch.setattr("frogzmq.daemon.bandwidth.meter.tcp_info", lambda fd: None)
+    monkeypatch.setattr(
+        "frogzmq.fabric.daemon.bandwidth.meter.connections", lambda: [(closed, ("gone", 1), True)]
+    )
+    monkeypatch.setattr("frogzmq.fabric.daemon.bandwidth.meter.tcp_info", lambda fd: None)
     meter = UplinkMeter()
     meter.start_sampling(0.0)
     assert (meter.sample(0.1), meter.fd_by_tag) == (None, {})

@@ -7,8 +7,8 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.connections.contact import BandwidthEstimate
-from frogzmq.daemon.bandwidth.scheduler import MAX_LONG_QUEUE_SAMPLES, PACING_PAUSE_S, Pacer
+from frogzmq.fabric.core.connections.contact import BandwidthEstimate
+from frogzmq.fabric.daemon.bandwidth.scheduler import MAX_LONG_QUEUE_SAMPLES, PACING_PAUSE_S, Pacer
 
 STEP_S = 0.1
 QUEUE_S = 0.1

@@ -16,10 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.tcp import needs_tcp_statistics
 
-from frogzmq.core.settings import Counters
-from frogzmq.daemon.bandwidth.measurement import BULK_BYTES, INITIAL_SAMPLES
-from frogzmq.daemon.bandwidth.meter import LAN_DETECTION_S, UplinkMeter
-from frogzmq.daemon.bandwidth.scheduler import (
+from frogzmq.base.platform.linux.tcp import borrow_socket
+from frogzmq.fabric.core.settings import Counters
+from frogzmq.fabric.daemon.bandwidth.measurement import BULK_BYTES, INITIAL_SAMPLES
+from frogzmq.fabric.daemon.bandwidth.meter import LAN_DETECTION_S, UplinkMeter
+from frogzmq.fabric.daemon.bandwidth.scheduler import (
     BURST_S,
     LANE_BACKLOG_BYTES,
     MIN_DISPATCH_INTERVAL_S,
@@ -29,8 +30,7 @@ from frogzmq.daemon.bandwidth.scheduler import (
     SendScheduler,
     choose_lane,
 )
-from frogzmq.daemon.transport.network import PeerNetwork
-from frogzmq.platform.linux.tcp import borrow_socket
+from frogzmq.fabric.daemon.transport.network import PeerNetwork
 
 CHUNK = 100_000
 CHUNKS = 100

@@ -14,13 +14,13 @@ from support.fake_members import connected_peers
 from support.ports import free_port
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.client.client import Client
-from frogzmq.files import write_atomic
-from frogzmq.keys.invitations import make_invitation
-from frogzmq.keys.keys import load_or_create
-from frogzmq.remote.launcher.connect import open_cluster
-from frogzmq.remote.worker.settings import Policy
-from frogzmq.wire.messages.pairing import AdmitMachines
+from frogzmq.base.files import write_atomic
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.keys.invitations import make_invitation
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.wire.messages.pairing import AdmitMachines
+from frogzmq.fleet.remote.launcher.connect import open_cluster
+from frogzmq.fleet.remote.worker.settings import Policy
 
 pytestmark = pytest.mark.integration
 
@@ -77,7 +77,7 @@ def test_guests_find_each_other_in_a_directory_until_their_file_is_replaced(flee
 def test_one_address_leads_to_all_guests_and_expiry_keeps_them(fleet, tmp_path):
     clock = tmp_path / "expired"
     before = (
-        "import os, frogzmq.keys.invitations as module\n"
+        "import os, frogzmq.fabric.keys.invitations as module\n"
         f"module.Invitation.has_expired = property(lambda self: os.path.exists({str(clock)!r}))"
     )
     port = free_port()

@@ -24,13 +24,13 @@ from support.peek_samples import full_snapshot
 from support.ports import free_port
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
-from frogzmq.daemon.monitoring import publisher
-from frogzmq.daemon.monitoring.publisher import Publisher
-from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber, read_access
-from frogzmq.platform import files
-from frogzmq.platform.network import HAS_IPC
-from frogzmq.wire.published import TOPICS
+from frogzmq.base.platform import files
+from frogzmq.base.platform.network import HAS_IPC
+from frogzmq.fabric.config import MAX_SOCKET_PATH, SOCKET_NAME
+from frogzmq.fabric.daemon.monitoring import publisher
+from frogzmq.fabric.daemon.monitoring.publisher import Publisher
+from frogzmq.fabric.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber, read_access
+from frogzmq.fabric.wire.published import TOPICS
 
 pytestmark = pytest.mark.integration
 
@@ -185,7 +185,7 @@ def test_tcp_subscription_that_arrives_while_publishing_is_not_missed(harness: P
 @pytest.fixture
 def without_ipc(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("publisher", "subscriber"):
-        monkeypatch.setattr(f"frogzmq.daemon.monitoring.{module}.HAS_IPC", False)
+        monkeypatch.setattr(f"frogzmq.fabric.daemon.monitoring.{module}.HAS_IPC", False)
 
 
 @pytest.mark.parametrize("credentials", ["none", "own key", "key of a known host"])

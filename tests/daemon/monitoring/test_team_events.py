@@ -11,8 +11,8 @@ from support.commands import frogzmq
 from support.fake_members import FakeMember
 from support.fleet import Fleet, PeerProcess
 
-from frogzmq.client.progress import TrainingProgress
-from frogzmq.wire.messages.heartbeats import Progress
+from frogzmq.fabric.client.progress import TrainingProgress
+from frogzmq.fabric.wire.messages.heartbeats import Progress
 
 pytestmark = pytest.mark.integration
 

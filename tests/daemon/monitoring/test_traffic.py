@@ -7,13 +7,13 @@ import pytest
 from support.fleet import Fleet
 from support.local import Local
 
-from frogzmq.memory.client import ArenaMap
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages.base import FINAL
-from frogzmq.wire.messages.collectives import Result
-from frogzmq.wire.messages.groups import LocalJoined
-from frogzmq.wire.messages.session import LeaseReply
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.memory.client import ArenaMap
+from frogzmq.fabric.wire import local as ranks
+from frogzmq.fabric.wire.messages.base import FINAL
+from frogzmq.fabric.wire.messages.collectives import Result
+from frogzmq.fabric.wire.messages.groups import LocalJoined
+from frogzmq.fabric.wire.messages.session import LeaseReply
 
 pytestmark = pytest.mark.integration
 

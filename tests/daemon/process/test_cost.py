@@ -73,4 +73,4 @@ def test_importing_frogzmq_loads_no_heavy_dependencies() -> None:
     report = json.loads(result.stdout)
     print(f"import frogzmq: {1000 * report['cpu_s']:.1f} ms beyond torch, loading {report['loaded']}")
     assert "frogzmq.backend.register" in report["loaded"]
-    assert not {"zmq", "pydantic", "blake3", "frogzmq.client"} & set(report["loaded"])
+    assert not {"zmq", "pydantic", "blake3", "frogzmq.fabric.client"} & set(report["loaded"])

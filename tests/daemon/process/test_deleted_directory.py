@@ -15,11 +15,11 @@ from support.leftovers import shared_memory
 from support.local import Local
 from support.waiting import wait_until
 
-from frogzmq.daemon.monitoring.subscriber import Subscriber
-from frogzmq.keys.keys import load_or_create
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.wire import local
-from frogzmq.wire.messages.session import LeaseReply
+from frogzmq.fabric.daemon.monitoring.subscriber import Subscriber
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.keys.known_hosts import KnownHosts
+from frogzmq.fabric.wire import local
+from frogzmq.fabric.wire.messages.session import LeaseReply
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

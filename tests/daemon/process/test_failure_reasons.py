@@ -10,9 +10,9 @@ import pytest
 from support.accounts import LOOPBACK, Account, account
 from support.local import Local
 
-from frogzmq.client import Client
-from frogzmq.config import state_dir
 from frogzmq.errors import PeerUnreachable
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.config import state_dir
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

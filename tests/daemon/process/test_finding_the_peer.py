@@ -8,10 +8,10 @@ import pytest
 from support.accounts import Account
 from support.waiting import wait_until
 
+from frogzmq.base.platform import NAME, PORTABLE, local_socket, processes
 from frogzmq.errors import DeadlineExceeded
-from frogzmq.platform import NAME, PORTABLE, local_socket, processes
-from frogzmq.runtime import directories
-from frogzmq.runtime.control import ControlConnection
+from frogzmq.fabric.runtime import directories
+from frogzmq.fabric.runtime.control import ControlConnection
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

@@ -11,12 +11,12 @@ from blake3 import blake3
 from support.fleet import Fleet
 from support.waiting import DEADLINE_S
 
-from frogzmq.client import Client
+from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.errors import FrogError
-from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
-from frogzmq.wire import local as local_wire
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.session import LeaseReply
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire import local as local_wire
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.messages.session import LeaseReply
 
 pytestmark = pytest.mark.integration
 

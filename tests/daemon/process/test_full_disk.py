@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT
 
-from frogzmq.config import PeerConfig
-from frogzmq.daemon.build import _build_arena
+from frogzmq.fabric.config import PeerConfig
+from frogzmq.fabric.daemon.build import _build_arena
 
 COMMANDS = """
 mount -t tmpfs -o size=1m,mode=700 none "$FROGZMQ_RUNTIME_DIR"
 "$0" -m frogzmq keygen
 cat /dev/zero > "$FROGZMQ_RUNTIME_DIR/filler"
-for command in "-m frogzmq peer" "-m frogzmq invite" "-m frogzmq.daemon" "-m frogzmq doctor"; do
+for command in "-m frogzmq peer" "-m frogzmq invite" "-m frogzmq.fabric.daemon" "-m frogzmq doctor"; do
     echo "== $command"; "$0" $command; echo "code $?"
 done 2>&1
 """

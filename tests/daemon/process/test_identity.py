@@ -8,9 +8,9 @@ import pytest
 from support.accounts import Account
 from support.waiting import wait_until
 
-from frogzmq.config import state_dir
-from frogzmq.keys.keys import load_or_create, peer_id_of
-from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

@@ -9,8 +9,8 @@ from support.fleet import Fleet
 from support.leftovers import shared_memory
 from support.waiting import wait_until
 
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import PeerUnreachable
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = pytest.mark.integration
 

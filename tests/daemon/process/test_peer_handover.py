@@ -16,11 +16,11 @@ from support.local import Local
 from support.ranks import machine_dirs
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.client import Client
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import Failed
-from frogzmq.wire.messages.session import LocalHello, Stop
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import Failed
+from frogzmq.fabric.wire.messages.session import LocalHello, Stop
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -93,7 +93,7 @@ def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) 
 def test_redundant_ephemeral_peer_exits_without_waiting_for_the_lock(fleet: Fleet) -> None:
     """This happens if a rank starts a peer just before another peer begins to listen."""
     first = fleet.start()
-    long_timeout = f"from frogzmq.daemon import main\nmain.HANDOVER_TIMEOUT_S += {HOUR_S}"
+    long_timeout = f"from frogzmq.fabric.daemon import main\nmain.HANDOVER_TIMEOUT_S += {HOUR_S}"
     second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False, before=long_timeout)
     assert second.wait() == 1
     assert str(first.pid) in second.text()

@@ -10,9 +10,9 @@ from support.accounts import LOOPBACK
 from support.fleet import Fleet
 from support.waiting import wait_until
 
-from frogzmq.client import Client
-from frogzmq.wire.messages.groups import LocalJoined
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages.groups import LocalJoined
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import NO_SILENCE_TIMEOUT
 from support.waiting import wait_until
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = pytest.mark.integration
 

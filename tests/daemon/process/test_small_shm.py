@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT
 
-from frogzmq.platform import PORTABLE
+from frogzmq.base.platform import PORTABLE
 
 pytestmark = pytest.mark.integration
 
@@ -19,10 +19,10 @@ import os, sys, threading
 from pathlib import Path
 import numpy as np
 from support.fleet import Fleet
-from frogzmq.client import Client
-from frogzmq.types import Descriptor
-from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client
+from frogzmq.base.types import Descriptor
+from frogzmq.base.types import OpKind, ReduceOp
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 COUNT = 64 << 20  # 256 MiB of float32
 descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))

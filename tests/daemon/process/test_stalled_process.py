@@ -9,14 +9,15 @@ from support.accounts import Account, accepts
 from support.local import Local
 from support.waiting import wait_until
 
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages.groups import LocalJoined
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.wire.messages.groups import LocalJoined
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 PEER_WITH_SMALL_OUTBOX = (
-    "from frogzmq.daemon.ranks import server; server.MAX_OUTBOX_BYTES = server.OUTBOX_BYTES_PER_GROUP = 1\n"
-    "from frogzmq.daemon.main import main; main([])"
+    "from frogzmq.fabric.daemon.ranks import server\n"
+    "server.MAX_OUTBOX_BYTES = server.OUTBOX_BYTES_PER_GROUP = 1\n"
+    "from frogzmq.fabric.daemon.main import main; main([])"
 )
 COUNT = 8000
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.runtime.directories import PRIVATE_SUBDIR
-from frogzmq.wire import local as local_wire
-from frogzmq.wire.messages.session import LeaseReply, LocalBye, Stop
+from frogzmq.fabric.runtime.directories import PRIVATE_SUBDIR
+from frogzmq.fabric.wire import local as local_wire
+from frogzmq.fabric.wire.messages.session import LeaseReply, LocalBye, Stop
 
 pytestmark = pytest.mark.integration
 
@@ -66,7 +66,7 @@ def test_idle_peer_uses_little_memory_and_does_not_poll(fleet: Fleet) -> None:
 
 def test_the_daemon_does_not_load_torch() -> None:
     code = (
-        "import sys, frogzmq.daemon.main; "
+        "import sys, frogzmq.fabric.daemon.main; "
         "bad = [m for m in ('torch', 'asyncio', 'typer', 'rich') if m in sys.modules]; "
         "sys.exit(','.join(bad) or 0)"
     )

@@ -11,7 +11,7 @@ import pytest
 from support.accounts import is_running
 from support.waiting import wait_until
 
-from frogzmq.platform import processes
+from frogzmq.base.platform import processes
 
 pytestmark = pytest.mark.integration
 

@@ -17,13 +17,13 @@ from support.local import Local
 from support.waiting import wait_until
 
 import frogzmq
-from frogzmq.client import Client
+from frogzmq.base.platform import PORTABLE, processes
 from frogzmq.errors import VersionMismatch
-from frogzmq.platform import PORTABLE, processes
-from frogzmq.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
-from frogzmq.runtime import directories, process, upgrade
-from frogzmq.runtime.control import ControlConnection
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.runtime import directories, process, upgrade
+from frogzmq.fabric.runtime.control import ControlConnection
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fleet.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -32,7 +32,7 @@ USER_SERVICE = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/frogz
 SYSTEMCTL = """#!/bin/sh
 echo "$XDG_RUNTIME_DIR $*" >> "$HOME/systemctl.log"
 "{python}" -m frogzmq peer --stop
-PYTHONPATH="{source}" "{python}" -P -m frogzmq.daemon < /dev/null > /dev/null 2>&1 &
+PYTHONPATH="{source}" "{python}" -P -m frogzmq.fabric.daemon < /dev/null > /dev/null 2>&1 &
 """
 
 
@@ -64,8 +64,8 @@ def start_relabeled_peer(user: Account, version: str, protocol: int) -> subproce
     """Start this release's peer under another version number."""
     code = (
         f"import frogzmq; frogzmq.__version__ = {version!r}\n"
-        f"from frogzmq.wire import messages; messages.PROTOCOL = {protocol}\n"
-        "from frogzmq.daemon.main import main; main([])"
+        f"from frogzmq.fabric.wire import messages; messages.PROTOCOL = {protocol}\n"
+        "from frogzmq.fabric.daemon.main import main; main([])"
     )
     peer = user.python(user.login | {COLD: "1"}, "-c", code)  # the changes must precede the other imports
     wait_until(lambda: accepts(user.login_runtime), "the peer to listen")

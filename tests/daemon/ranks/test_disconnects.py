@@ -11,12 +11,12 @@ import pytest
 from support.fleet import Fleet
 from support.waiting import HOUR_S
 
-from frogzmq.client import Client
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import PeerUnreachable
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages.groups import Failed, GroupOptions, JoinGroup, LocalJoined, Member
-from frogzmq.wire.messages.session import LocalBye
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire import local as ranks
+from frogzmq.fabric.wire.messages.groups import Failed, GroupOptions, JoinGroup, LocalJoined, Member
+from frogzmq.fabric.wire.messages.session import LocalBye
 
 pytestmark = pytest.mark.integration
 

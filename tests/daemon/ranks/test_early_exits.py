@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from frogzmq.daemon.ranks.server import MAX_EXITED_PROCESSES, EarlyExitTracker
-from frogzmq.types import GroupId
+from frogzmq.base.types import GroupId
+from frogzmq.fabric.daemon.ranks.server import MAX_EXITED_PROCESSES, EarlyExitTracker
 
 A = GroupId(b"a" * 16)
 B = GroupId(b"b" * 16)

@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.client import Client, GroupHandle
-from frogzmq.platform import forks
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.base.platform import forks
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.client import Client, GroupHandle
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 CHILD_TIMEOUT_S = 20
@@ -113,8 +113,10 @@ def test_forked_child_does_not_inherit_held_locks(fleet: Fleet) -> None:
 
 
 def test_code_that_runs_in_ranks_creates_only_fork_safe_locks() -> None:
-    for package in ("backend", "client", "memory"):
-        for path in (ROOT / "frogzmq" / package).glob("*.py"):
+    for package in ("backend", "fabric/client", "fabric/memory"):
+        paths = list((ROOT / "frogzmq" / package).glob("*.py"))
+        assert len(paths) > 2, f"{package} has moved"
+        for path in paths:
             if path.name == "op_buffers.py":
                 continue  # used only by the peer
             for node in ast.walk(ast.parse(path.read_text())):

@@ -9,11 +9,11 @@ import pytest
 from support.local import connected_pair
 from support.peernet import identity
 
-from frogzmq.core.jobs.heartbeats import HeartbeatQueue
-from frogzmq.daemon.ranks.server import RankConnection
-from frogzmq.platform import polling
-from frogzmq.wire import limits, local
-from frogzmq.wire.messages.heartbeats import Envelope, Heartbeat, HeartbeatReceived, Status, TeamPhase
+from frogzmq.base.platform import polling
+from frogzmq.fabric.core.jobs.heartbeats import HeartbeatQueue
+from frogzmq.fabric.daemon.ranks.server import RankConnection
+from frogzmq.fabric.wire import limits, local
+from frogzmq.fabric.wire.messages.heartbeats import Envelope, Heartbeat, HeartbeatReceived, Status, TeamPhase
 
 
 def heartbeat(

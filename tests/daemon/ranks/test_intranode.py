@@ -16,16 +16,16 @@ import pytest
 from support.fleet import Fleet, PeerProcess
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.client import Client, intranode, segments
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import OpHandle
-from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, MAX_OPTIONAL_WAIT_S, IntranodeOps
-from frogzmq.core.plan import Plan
+from frogzmq.base.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
-from frogzmq.memory import shared_buffer
-from frogzmq.reduce.kernels import PartKernel
-from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client, intranode, segments
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.handles import OpHandle
+from frogzmq.fabric.client.intranode import FALLBACK_TIMEOUT_S, MAX_OPTIONAL_WAIT_S, IntranodeOps
+from frogzmq.fabric.core.plan import Plan
+from frogzmq.fabric.memory import shared_buffer
+from frogzmq.fabric.reduce.kernels import PartKernel
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = [
     pytest.mark.integration,

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from support.fleet import Fleet
 
-from frogzmq.client import Client, GroupHandle
-from frogzmq.platform import PORTABLE
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.base.platform import PORTABLE
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.client import Client, GroupHandle
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

@@ -11,7 +11,7 @@ import sys
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.core.collectives.group import MAX_DEFERRED_CLOSES
+from frogzmq.fabric.core.collectives.group import MAX_DEFERRED_CLOSES
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -20,11 +20,11 @@ MEGABYTE = 1 << 20
 RANK = """
 import json, os, sys, time
 import numpy as np
-from frogzmq.client import Client
-from frogzmq.types import Descriptor
-from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.client import Client
+from frogzmq.base.types import Descriptor
+from frogzmq.base.types import OpKind, ReduceOp
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 rank, gid, warm, count = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 client = Client(os.environ["FROGZMQ_RUNTIME_DIR"])

@@ -11,7 +11,7 @@ import pytest
 from support.fleet import Fleet
 from support.light import LightJob, LightRank
 
-from frogzmq.core.events import ANY_RANK
+from frogzmq.fabric.core.events import ANY_RANK
 
 pytestmark = pytest.mark.integration
 
@@ -171,7 +171,7 @@ def test_delivery_to_a_rank_that_does_not_read_is_bounded(job: LightJob, peers: 
 )
 def test_a_rank_that_breaks_the_protocol_is_disconnected(job: LightJob, fleet: Fleet, violation: str) -> None:
     def rank(me: LightRank, violation: str) -> Any:
-        from frogzmq.wire import local as wire
+        from frogzmq.fabric.wire import local as wire
 
         group = me.join(timeout_s=30)
         if me.rank == 0:

@@ -14,18 +14,18 @@ import pytest
 from support.fleet import ROOT, Fleet, PeerProcess
 from support.local import Local, connected_pair
 
-from frogzmq.daemon.ranks.server import RankConnection
-from frogzmq.memory.client import ArenaMap
-from frogzmq.platform import PORTABLE, local_socket, polling
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import limits
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import FINAL, INLINE, NODATA
-from frogzmq.wire.messages.collectives import ExplainReply, Freed, Result
-from frogzmq.wire.messages.groups import Failed, Leave, LocalJoined
-from frogzmq.wire.messages.monitoring import Peek
-from frogzmq.wire.messages.session import Error, LeaseReply, LocalBye, LocalHello, LocalWelcome
+from frogzmq.base.platform import PORTABLE, local_socket, polling
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.daemon.ranks.server import RankConnection
+from frogzmq.fabric.memory.client import ArenaMap
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire import local as ranks
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA
+from frogzmq.fabric.wire.messages.collectives import ExplainReply, Freed, Result
+from frogzmq.fabric.wire.messages.groups import Failed, Leave, LocalJoined
+from frogzmq.fabric.wire.messages.monitoring import Peek
+from frogzmq.fabric.wire.messages.session import Error, LeaseReply, LocalBye, LocalHello, LocalWelcome
 
 pytestmark = pytest.mark.integration
 
@@ -104,7 +104,7 @@ def test_leases_of_a_killed_rank_are_reclaimed(fleet: Fleet) -> None:
     code = (
         "import os, signal, sys; sys.path.insert(0, sys.argv[1] + '/tests'); "
         "from pathlib import Path; from support.local import Local; "
-        "from frogzmq.wire import local as ranks; from frogzmq.wire.messages import session; "
+        "from frogzmq.fabric.wire import local as ranks; from frogzmq.fabric.wire.messages import session; "
         "l = Local(Path(sys.argv[2]), torch='2'); l.send(ranks.encode_lease(1, 8 << 20)); "
         "l.expect(session.LeaseReply); print('leased', flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
@@ -122,7 +122,7 @@ def test_killed_rank_is_detected_even_if_its_child_holds_the_socket_open(fleet: 
     code = (
         "import os, signal, sys, time; sys.path.insert(0, sys.argv[1] + '/tests'); "
         "from pathlib import Path; from support.local import Local; "
-        "from frogzmq.wire.messages import groups; l = Local(Path(sys.argv[2]), torch='2'); "
+        "from frogzmq.fabric.wire.messages import groups; l = Local(Path(sys.argv[2]), torch='2'); "
         "l.join(1, [l.welcome.who] * 2, pid=1); l.expect(groups.LocalJoined); "
         "child = os.fork(); child or time.sleep(60); print(child, flush=True); "
         "os.kill(os.getpid(), signal.SIGKILL)"

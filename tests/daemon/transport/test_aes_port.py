@@ -16,20 +16,26 @@ from support.waiting import DEADLINE_S, wait_until
 from support.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.chunk_receiver import EncodedChunk
-from frogzmq.daemon.transport import aes_sender
-from frogzmq.daemon.transport.aes_chunks import AesChunk, Encryption, LinkKey, decrypt_chunk, encrypt_chunk
-from frogzmq.daemon.transport.aes_port import MAX_KEYS_PER_PEER, RECV_HWM, REPLAY_WINDOW, AesPort
-from frogzmq.daemon.transport.aes_sender import BASE_ALLOWED_RETRANSMITS, AesSender
-from frogzmq.daemon.transport.settings import TransportSettings
+from frogzmq.base.platform.linux.tcp import tcp_sockets
 from frogzmq.errors import WireError
-from frogzmq.platform.linux.tcp import tcp_sockets
-from frogzmq.wire import frames
-from frogzmq.wire.floats import compress_floats
-from frogzmq.wire.frames import SEALED_PREFIX, ChunkHeader
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.connections import Welcome
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.chunk_receiver import EncodedChunk
+from frogzmq.fabric.daemon.transport import aes_sender
+from frogzmq.fabric.daemon.transport.aes_chunks import (
+    AesChunk,
+    Encryption,
+    LinkKey,
+    decrypt_chunk,
+    encrypt_chunk,
+)
+from frogzmq.fabric.daemon.transport.aes_port import MAX_KEYS_PER_PEER, RECV_HWM, REPLAY_WINDOW, AesPort
+from frogzmq.fabric.daemon.transport.aes_sender import BASE_ALLOWED_RETRANSMITS, AesSender
+from frogzmq.fabric.daemon.transport.settings import TransportSettings
+from frogzmq.fabric.wire import frames
+from frogzmq.fabric.wire.floats import compress_floats
+from frogzmq.fabric.wire.frames import SEALED_PREFIX, ChunkHeader
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.connections import Welcome
 
 HEAD = frames.encode_chunk(CHUNK)
 ONE = "00000000000000aa"
@@ -164,7 +170,7 @@ def test_no_key_is_sent_twice_and_only_unused_ones_are_deleted() -> None:
 def test_oldest_key_is_deleted_if_too_many_machines_have_one(
     machines: int, senders: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("frogzmq.daemon.transport.aes_port.MAX_KEYS", 3)
+    monkeypatch.setattr("frogzmq.fabric.daemon.transport.aes_port.MAX_KEYS", 3)
     receiver = Receiver()
     for number in range(machines - 2):
         receiver.port.link_key(f"{number:016x}", "first")

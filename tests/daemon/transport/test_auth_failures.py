@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from frogzmq.daemon.transport.transport import Transport
+from frogzmq.fabric.daemon.transport.transport import Transport
 
 
 def test_repeated_trials_of_an_address_leave_no_entries():

@@ -16,20 +16,20 @@ from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.waiting import DEADLINE_S
 
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import IntegrityError
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire import frames, limits
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.connections import Hello, Refuse, Welcome
-from frogzmq.wire.messages.groups import Failed, LocalJoined
+from frogzmq.fabric.wire import frames, limits
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.connections import Hello, Refuse, Welcome
+from frogzmq.fabric.wire.messages.groups import Failed, LocalJoined
 
 pytestmark = pytest.mark.integration
 
 ME = Identity(peer="00000000000000aa", instance="1-x", name="tester", endpoints=[])
 
 FLIP_A_BIT = """
-import frogzmq.daemon.transport.transport as transport
+import frogzmq.fabric.daemon.transport.transport as transport
 real = transport.Transport.send_chunk
 def send_chunk(self, peer, header, payload, width=0, build_frames=None):
     if peer in {victims!r} or not {victims!r}:

@@ -15,16 +15,16 @@ from support.encrypted import Node, connect_nodes, poll_until
 from support.held_workers import HeldWorkers
 from support.wire_samples import CHUNK
 
-from frogzmq.core.events import MessageKey
-from frogzmq.core.peer import PeerCore
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.transport import aes_chunks
-from frogzmq.daemon.transport.chunk_sender import ChunkSender
-from frogzmq.digests import NO_DIGEST, digest_chunk
-from frogzmq.types import Role
-from frogzmq.wire.floats import compress_floats
-from frogzmq.wire.frames import message_seq
+from frogzmq.base.digests import NO_DIGEST, digest_chunk
+from frogzmq.base.types import Role
+from frogzmq.fabric.core.events import MessageKey
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.daemon.transport import aes_chunks
+from frogzmq.fabric.daemon.transport.chunk_sender import ChunkSender
+from frogzmq.fabric.wire.floats import compress_floats
+from frogzmq.fabric.wire.frames import message_seq
 
 SIZE = 100_000
 

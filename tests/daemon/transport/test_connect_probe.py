@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 import pytest
 from support.ports import free_port
 
-from frogzmq.core.events import LinkFailure, LinkFault
-from frogzmq.daemon.transport.connect import ConnectProbe
-from frogzmq.platform import polling
+from frogzmq.base.platform import polling
+from frogzmq.fabric.core.events import LinkFailure, LinkFault
+from frogzmq.fabric.daemon.transport.connect import ConnectProbe
 
 pytestmark = pytest.mark.integration
 

@@ -11,13 +11,13 @@ import pytest
 from support.encrypted import Node, connect_nodes, poll_until
 from support.wire_samples import CHUNK, GID
 
-from frogzmq.core.events import LinkDown
-from frogzmq.types import Digest
-from frogzmq.wire import limits
-from frogzmq.wire.frames import encode
-from frogzmq.wire.messages.base import Control
-from frogzmq.wire.messages.collectives import Have
-from frogzmq.wire.messages.connections import Bye
+from frogzmq.base.types import Digest
+from frogzmq.fabric.core.events import LinkDown
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.frames import encode
+from frogzmq.fabric.wire.messages.base import Control
+from frogzmq.fabric.wire.messages.collectives import Have
+from frogzmq.fabric.wire.messages.connections import Bye
 
 pytestmark = pytest.mark.integration
 

@@ -9,8 +9,8 @@ import zmq
 from support.ports import free_port
 from support.waiting import wait_until
 
-from frogzmq.daemon.transport.link import LOSSY_PATH_LANE_FACTOR, Credentials, Link
-from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
+from frogzmq.fabric.daemon.transport.link import LOSSY_PATH_LANE_FACTOR, Credentials, Link
+from frogzmq.fabric.daemon.transport.sockets import ZmqContext, ZmqSocket
 
 pytestmark = pytest.mark.integration
 

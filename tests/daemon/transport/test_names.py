@@ -15,14 +15,14 @@ from support.ports import free_port
 from support.waiting import HOUR_S
 from support.wire_samples import GID, IDENTITY
 
-from frogzmq.core.events import LinkDown, LinkFault, LinkUp
-from frogzmq.daemon.discovery import join as joining
-from frogzmq.daemon.transport import connect
-from frogzmq.daemon.transport.connect import STAGGER_S, race_addresses, resolve_endpoint
 from frogzmq.errors import PeerUnreachable
-from frogzmq.keys.keys import make_token
-from frogzmq.wire.messages.collectives import Have
-from frogzmq.wire.messages.pairing import TokenJoined
+from frogzmq.fabric.core.events import LinkDown, LinkFault, LinkUp
+from frogzmq.fabric.daemon.discovery import join as joining
+from frogzmq.fabric.daemon.transport import connect
+from frogzmq.fabric.daemon.transport.connect import STAGGER_S, race_addresses, resolve_endpoint
+from frogzmq.fabric.keys.keys import make_token
+from frogzmq.fabric.wire.messages.collectives import Have
+from frogzmq.fabric.wire.messages.pairing import TokenJoined
 
 NAME = "peer.example"
 

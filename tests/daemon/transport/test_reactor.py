@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 import zmq
 
-from frogzmq.core.settings import Counters
-from frogzmq.daemon.transport.reactor import Sockets
-from frogzmq.platform import polling
+from frogzmq.base.platform import polling
+from frogzmq.fabric.core.settings import Counters
+from frogzmq.fabric.daemon.transport.reactor import Sockets
 
 
 def test_error_while_draining_one_socket_does_not_starve_any_socket() -> None:

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from support.waiting import wait_until
 
-from frogzmq.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
-from frogzmq.daemon.transport.relay_listener import SOCKS_REPLIES, socks_requests
-from frogzmq.platform import polling
-from frogzmq.types import PeerId
-from frogzmq.wire import limits
-from frogzmq.wire.frames import RelayAction, decode_relay_header
+from frogzmq.base.platform import polling
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
+from frogzmq.fabric.daemon.transport.relay_listener import SOCKS_REPLIES, socks_requests
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.frames import RelayAction, decode_relay_header
 
 pytestmark = pytest.mark.integration
 

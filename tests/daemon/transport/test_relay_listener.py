@@ -11,16 +11,16 @@ import pytest
 import zmq
 from support.waiting import DEADLINE_S, wait_until
 
-from frogzmq.core.settings import Counters
-from frogzmq.daemon.transport import relay_listener
-from frogzmq.daemon.transport.reactor import Sockets
-from frogzmq.daemon.transport.relay_listener import (
+from frogzmq.base.platform import polling
+from frogzmq.fabric.core.settings import Counters
+from frogzmq.fabric.daemon.transport import relay_listener
+from frogzmq.fabric.daemon.transport.reactor import Sockets
+from frogzmq.fabric.daemon.transport.relay_listener import (
     MAX_UNVERIFIED,
     SOCKS_REPLIES,
     RelayListener,
     socks_requests,
 )
-from frogzmq.platform import polling
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +59,7 @@ class Port:
 
 @pytest.fixture
 def port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
-    monkeypatch.setattr("frogzmq.platform.network.HAS_IPC", False)
+    monkeypatch.setattr("frogzmq.base.platform.network.HAS_IPC", False)
     with closing(Port(tmp_path / "unused")) as port:
         yield port
 

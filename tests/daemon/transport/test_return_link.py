@@ -13,10 +13,10 @@ from support.encrypted import Node
 from support.tcp import needs_tcp_statistics
 from support.waiting import DEADLINE_S
 
-from frogzmq.addresses import tcp_endpoint
-from frogzmq.daemon.bandwidth.meter import UplinkMeter
-from frogzmq.daemon.transport.link import ReturnLink
-from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
+from frogzmq.fabric.addresses import tcp_endpoint
+from frogzmq.fabric.daemon.bandwidth.meter import UplinkMeter
+from frogzmq.fabric.daemon.transport.link import ReturnLink
+from frogzmq.fabric.daemon.transport.sockets import ZmqContext, ZmqSocket
 
 pytestmark = pytest.mark.integration
 

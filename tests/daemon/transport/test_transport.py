@@ -14,15 +14,15 @@ from support.fleet import Fleet, PeerProcess
 from support.local import Local
 from support.machines import NO_SILENCE_TIMEOUT
 
-from frogzmq.core.events import LinkFault
-from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire import frames, limits
-from frogzmq.wire import local as ranks
-from frogzmq.wire.messages import PROTOCOL
-from frogzmq.wire.messages.base import NODATA, Identity
-from frogzmq.wire.messages.collectives import Result
-from frogzmq.wire.messages.connections import Hello, Ping, Refuse, Welcome
-from frogzmq.wire.messages.groups import Failed, LocalJoined
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.core.events import LinkFault
+from frogzmq.fabric.wire import frames, limits
+from frogzmq.fabric.wire import local as ranks
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.base import NODATA, Identity
+from frogzmq.fabric.wire.messages.collectives import Result
+from frogzmq.fabric.wire.messages.connections import Hello, Ping, Refuse, Welcome
+from frogzmq.fabric.wire.messages.groups import Failed, LocalJoined
 
 pytestmark = pytest.mark.integration
 
@@ -220,7 +220,7 @@ def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
     local = old.peek()["me"]["local_endpoint"]
     new = fleet.start(
         config=f'peers = ["{local}"]',
-        before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {OTHER_PROTOCOL}",
+        before=f"import frogzmq.fabric.wire.messages as m; m.PROTOCOL = {OTHER_PROTOCOL}",
     )
     old.wait_for_log(f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}")
     new.wait_for_log(f"protocol version {PROTOCOL}, but this peer speaks version {OTHER_PROTOCOL}")

@@ -4,9 +4,9 @@ import pytest
 from support.virtual_workers import World
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.worker.admission import RESERVATION_S
-from frogzmq.remote.worker.discovery import SizeMonitor
-from frogzmq.wire.launch import JobSpec, JobState, ReserveRequest
+from frogzmq.fabric.wire.launch import JobSpec, JobState, ReserveRequest
+from frogzmq.fleet.remote.worker.admission import RESERVATION_S
+from frogzmq.fleet.remote.worker.discovery import SizeMonitor
 
 FAILED, FINISHED, PAUSED, STOPPED = JobState.FAILED, JobState.FINISHED, JobState.PAUSED, JobState.STOPPED
 

@@ -18,10 +18,10 @@ from support.waiting import wait_until
 from support.wheelhouse import NEXT_PROTOCOL, build_wheel
 from support.workers import Cluster
 
-from frogzmq.daemon.ranks import calls
-from frogzmq.remote.worker.build import SCAN_INTERVAL_S, Build
-from frogzmq.wire.launch import Done, JobState, QueueRequest
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.fabric.daemon.ranks import calls
+from frogzmq.fabric.wire.launch import Done, JobState, QueueRequest
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fleet.remote.worker.build import SCAN_INTERVAL_S, Build
 
 PROTOCOL_FILE = "frogzmq/wire/messages/__init__.py"
 SOURCE = {"frogzmq/__init__.py": b"", PROTOCOL_FILE: b"PROTOCOL = 1\n"}
@@ -63,7 +63,7 @@ def test_reinstalling_the_same_files_is_no_change(tmp_path):
 
 
 def test_a_full_disk_leaves_a_matching_copy_or_none(tmp_path, monkeypatch):
-    monkeypatch.setattr("frogzmq.remote.worker.build._redirect_imports", Mock())
+    monkeypatch.setattr("frogzmq.fleet.remote.worker.build._redirect_imports", Mock())
     package, root = write_tree(tmp_path / "site", INSTALLED) / "frogzmq", tmp_path / "worker" / "build"
     Build(package).use_copy(root)
     monkeypatch.setattr(shutil, "copystat", Mock(side_effect=OSError(errno.ENOSPC, "No space")))
@@ -77,7 +77,7 @@ def test_a_full_disk_leaves_a_matching_copy_or_none(tmp_path, monkeypatch):
 def test_a_workers_peer_preloads_all_that_the_daemon_imports_lazily():
     lazy = set()
     for path in Path(calls.__file__).parents[1].rglob("[!_]*.py"):
-        for module, name in re.findall(r"(?m)^ {8,}from (frogzmq\S+) import (\w+)", path.read_text()):
+        for module, name in re.findall(r"(?m)^ {8,}from (frogzmq\S+) import [(\s]*(\w+)", path.read_text()):
             lazy.add(f"{module}.{name}" if name.islower() else module)
     assert lazy == set(calls._LAZY_MODULES)
 
@@ -87,8 +87,8 @@ import os, time
 print("waiting")
 while not os.path.exists("go"):
     time.sleep(0.05)
-from frogzmq.client import Client
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.fabric.client import Client
+from frogzmq.fabric.wire.messages import PROTOCOL
 Client().close()
 print("protocol", PROTOCOL)
 """

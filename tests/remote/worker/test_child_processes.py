@@ -10,8 +10,8 @@ import pytest
 from support.waiting import wait_until
 from support.workers import Cluster
 
-from frogzmq.platform import PORTABLE, processes
-from frogzmq.wire.launch import JobState
+from frogzmq.base.platform import PORTABLE, processes
+from frogzmq.fabric.wire.launch import JobState
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(PORTABLE, reason="Only Linux has subreapers.")]
 
@@ -28,7 +28,7 @@ print("child cleared", subprocess.Popen(["sleep", "600"], env={}).pid)
 print("child cleared_session", subprocess.Popen(["sleep", "600"], env={}, start_new_session=True).pid)
 print("child daemon", orphan(600, start_new_session=True))
 print("child cleared_daemon", orphan(600, env={}, start_new_session=True))
-peer = [sys.executable, "-c", "import time; time.sleep(600)", "frogzmq.daemon"]
+peer = [sys.executable, "-c", "import time; time.sleep(600)", "frogzmq.fabric.daemon"]
 print("child peer", subprocess.Popen(peer, start_new_session=True).pid)
 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 print("ready")

@@ -5,12 +5,12 @@ from unittest.mock import Mock
 import pytest
 from support.waiting import wait_until
 
+from frogzmq.base.findings import Finding
 from frogzmq.errors import ConfigError
-from frogzmq.findings import Finding
-from frogzmq.remote import accelerators
-from frogzmq.remote.accelerators import Inventory, Kind
-from frogzmq.remote.worker import devices
-from frogzmq.wire.launch import Device
+from frogzmq.fabric.wire.launch import Device
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fleet.remote.accelerators import Inventory, Kind
+from frogzmq.fleet.remote.worker import devices
 
 CARD = Device(name="Card")
 

@@ -7,14 +7,14 @@ import pytest
 from support.waiting import DEADLINE_S, wait_until
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote import accelerators
-from frogzmq.remote.accelerators import Inventory, Kind
-from frogzmq.remote.environments import Canceled
-from frogzmq.remote.worker import devices, workspace
-from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.validation import check_spec
-from frogzmq.wire import limits
-from frogzmq.wire.launch import Device, JobSpec
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.launch import Device, JobSpec
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fleet.remote.accelerators import Inventory, Kind
+from frogzmq.fleet.remote.environments import Canceled
+from frogzmq.fleet.remote.worker import devices, workspace
+from frogzmq.fleet.remote.worker.processes import working_dir
+from frogzmq.fleet.remote.worker.validation import check_spec
 
 CARD = Device(name="Card", memory_bytes=8 << 30)
 CUDA, HIP, ROCR = (f"{name}_VISIBLE_DEVICES" for name in ("CUDA", "HIP", "ROCR"))

@@ -7,14 +7,14 @@ import pytest
 from support.commands import frogzmq
 from support.nights import Night
 
+from frogzmq.base.platform import files
 from frogzmq.cli.jobs.rows import worker_row
 from frogzmq.errors import ConfigError
-from frogzmq.platform import files
-from frogzmq.remote.launcher.placement import Demand, place, place_in_queue
-from frogzmq.remote.worker.lock import UPGRADE_LOCK_NAME
-from frogzmq.remote.worker.queue.roster import LOSS_S
-from frogzmq.remote.worker.settings import SettingsFile
-from frogzmq.wire.launch import ReserveRequest
+from frogzmq.fabric.wire.launch import ReserveRequest
+from frogzmq.fleet.remote.launcher.placement import Demand, place, place_in_queue
+from frogzmq.fleet.remote.worker.lock import UPGRADE_LOCK_NAME
+from frogzmq.fleet.remote.worker.queue.roster import LOSS_S
+from frogzmq.fleet.remote.worker.settings import SettingsFile
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ from unittest.mock import patch
 from support.virtual_workers import World
 from support.waiting import HOUR_S
 
-from frogzmq.remote import environments
-from frogzmq.wire.launch import JobState
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fleet.remote import environments
 
 
 def test_suspended_preparation_does_not_fail_the_job_and_continues_after_a_restart(tmp_path):

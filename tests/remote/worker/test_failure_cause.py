@@ -4,9 +4,9 @@ import pytest
 from support.virtual_workers import World
 from support.workers import Cluster
 
-from frogzmq.local_launcher.bar_records import encode_bars
-from frogzmq.remote.worker.failure_cause import MAX_CHARS, find_cause
-from frogzmq.wire.launch import JobState
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fleet.local.bar_records import encode_bars
+from frogzmq.fleet.remote.worker.failure_cause import MAX_CHARS, find_cause
 
 FRAMES = 'Traceback (most recent call last):\n  File "train.py", line 1, in <module>\n    main()\n'
 ERROR = FRAMES + "ValueError: bad\n"

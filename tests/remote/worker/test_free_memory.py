@@ -8,11 +8,11 @@ import pynvml
 import pytest
 from support.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.platform.gpus import GpuReader
-from frogzmq.remote import accelerators
-from frogzmq.remote.accelerators import Inventory, Kind
-from frogzmq.remote.worker import devices
-from frogzmq.wire.launch import Device
+from frogzmq.base.platform.gpus import GpuReader
+from frogzmq.fabric.wire.launch import Device
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fleet.remote.accelerators import Inventory, Kind
+from frogzmq.fleet.remote.worker import devices
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from support.quota import Quota
 from support.stores import read_tree, write_tree
 from support.virtual_workers import World
 
-from frogzmq.remote.worker import storage
-from frogzmq.remote.worker.lifecycle import Origin
-from frogzmq.wire import limits
+from frogzmq.fabric.wire import limits
+from frogzmq.fleet.remote.worker import storage
+from frogzmq.fleet.remote.worker.lifecycle import Origin
 
 MIB = 1 << 20
 MODEL = {"logs/best.ckpt": bytes(MIB)}

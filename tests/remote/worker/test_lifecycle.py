@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from frogzmq.remote.worker import lifecycle
-from frogzmq.remote.worker.lifecycle import (
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fleet.remote.worker import lifecycle
+from frogzmq.fleet.remote.worker.lifecycle import (
     Collected,
     Effect,
     Exited,
@@ -18,7 +19,6 @@ from frogzmq.remote.worker.lifecycle import (
     Stop,
     Tick,
 )
-from frogzmq.wire.launch import JobState
 
 PAUSE = Tick("It is paused.")
 AVAILABLE = Tick("")

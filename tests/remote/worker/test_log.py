@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 from support.faulty_disk import Crash, FaultyDisk
 
-from frogzmq.remote.worker import log as log_module
-from frogzmq.remote.worker.log import MAX_SEGMENTS, JobLog
+from frogzmq.fleet.remote.worker import log as log_module
+from frogzmq.fleet.remote.worker.log import MAX_SEGMENTS, JobLog
 
 
 @pytest.fixture

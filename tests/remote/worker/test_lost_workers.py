@@ -5,8 +5,8 @@ from unittest.mock import patch
 import pytest
 from support.nights import Night
 
-from frogzmq.remote.worker import job
-from frogzmq.wire.launch import JobState
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fleet.remote.worker import job
 
 
 @pytest.fixture

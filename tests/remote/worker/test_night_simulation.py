@@ -5,11 +5,11 @@ from collections import Counter
 import pytest
 from support.night_simulation import NightSimulation
 
-from frogzmq.platform.files import remove_tree
-from frogzmq.remote.launcher import attempts, recording
-from frogzmq.remote.worker.queue.entries import Losses
-from frogzmq.remote.worker.queue.roster import Roster
-from frogzmq.remote.worker.records import JobRecord
+from frogzmq.base.platform.files import remove_tree
+from frogzmq.fleet.remote.launcher import attempts, recording
+from frogzmq.fleet.remote.worker.queue.entries import Losses
+from frogzmq.fleet.remote.worker.queue.roster import Roster
+from frogzmq.fleet.remote.worker.records import JobRecord
 
 SITUATIONS = [
     *(f"loss of {name}" for name in "abcd"),

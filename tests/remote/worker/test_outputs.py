@@ -9,8 +9,8 @@ from support.stores import read_tree, write_tree
 from support.virtual_workers import World
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.worker.outputs import Outputs
-from frogzmq.wire.launch import FilesRequest, Results, Share
+from frogzmq.fabric.wire.launch import FilesRequest, Results, Share
+from frogzmq.fleet.remote.worker.outputs import Outputs
 
 BAD_NAME = os.fsdecode(b"bad\xff")
 

@@ -5,8 +5,8 @@ from support.nights import GIB, Night, gpus
 
 from frogzmq.cli.jobs.rows import worker_row
 from frogzmq.errors import ConfigError
-from frogzmq.remote.launcher.idle_workers import explain_idle_workers
-from frogzmq.remote.worker.settings import SettingsFile
+from frogzmq.fleet.remote.launcher.idle_workers import explain_idle_workers
+from frogzmq.fleet.remote.worker.settings import SettingsFile
 
 DAY_S = 86400
 

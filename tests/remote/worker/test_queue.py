@@ -7,12 +7,12 @@ from support.stores import read_tree, write_tree
 from support.virtual_workers import Launcher, World
 
 from frogzmq.errors import ConfigError
-from frogzmq.remote.worker.processes import launcher_arguments
-from frogzmq.remote.worker.queue import driver
-from frogzmq.remote.worker.queue.keeper import CATCH_UP_S
-from frogzmq.remote.worker.settings import SettingsFile
-from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import Assignment, Attempt, JobState, PollReply, QueueOffer, Share
+from frogzmq.fabric.wire import launch, limits
+from frogzmq.fabric.wire.launch import Assignment, Attempt, JobState, PollReply, QueueOffer, Share
+from frogzmq.fleet.remote.worker.processes import launcher_arguments
+from frogzmq.fleet.remote.worker.queue import driver
+from frogzmq.fleet.remote.worker.queue.keeper import CATCH_UP_S
+from frogzmq.fleet.remote.worker.settings import SettingsFile
 
 
 @pytest.fixture

@@ -5,13 +5,13 @@ from collections import Counter
 import pytest
 from support.queue_simulation import Simulation
 
-from frogzmq.platform.files import remove_tree
-from frogzmq.remote.worker import occupancy
-from frogzmq.remote.worker.queue.claims import Claims
-from frogzmq.remote.worker.queue.driver import JobQueue
-from frogzmq.remote.worker.queue.fair_share import FairShare
-from frogzmq.remote.worker.queue.roster import Choice, Roster
-from frogzmq.wire.launch import QueueProgress
+from frogzmq.base.platform.files import remove_tree
+from frogzmq.fabric.wire.launch import QueueProgress
+from frogzmq.fleet.remote.worker import occupancy
+from frogzmq.fleet.remote.worker.queue.claims import Claims
+from frogzmq.fleet.remote.worker.queue.driver import JobQueue
+from frogzmq.fleet.remote.worker.queue.fair_share import FairShare
+from frogzmq.fleet.remote.worker.queue.roster import Choice, Roster
 
 KINDS = ["whole-machine job", *(f"job with {count} GPUs" for count in (1, 2, 3))]
 KINDS += ["fixed job", "N:N job", "MIN:MAX job"]

@@ -4,9 +4,9 @@ import pytest
 from support.nights import Night, gpus
 
 from frogzmq.errors import WireError
-from frogzmq.remote.launcher.listing import find_job
-from frogzmq.remote.sealing import open_instruction
-from frogzmq.wire.launch import JobSpec, Results
+from frogzmq.fabric.wire.launch import JobSpec, Results
+from frogzmq.fleet.remote.launcher.listing import find_job
+from frogzmq.fleet.remote.sealing import open_instruction
 
 pytestmark = pytest.mark.integration
 

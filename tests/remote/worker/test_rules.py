@@ -9,18 +9,18 @@ import pytest
 from support.commands import frogzmq
 
 from frogzmq.errors import ConfigError
-from frogzmq.keys.keys import format_key, load_or_create, peer_id_of
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.remote.sealing import seal_instruction
-from frogzmq.remote.worker import checkouts, discovery, service
-from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.log import MAX_SEGMENTS, JobLog
-from frogzmq.remote.worker.settings import Policy, SettingsFile, WorkerSettings
-from frogzmq.remote.worker.validation import check_spec, resolve_inside
-from frogzmq.store.disk import Store
-from frogzmq.store.importing import add_path
-from frogzmq.wire import limits
-from frogzmq.wire.launch import JobSpec, JobState, KnownJob, PollReply, Share, StopInstruction
+from frogzmq.fabric.keys.keys import format_key, load_or_create, peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHosts
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.launch import JobSpec, JobState, KnownJob, PollReply, Share, StopInstruction
+from frogzmq.fleet.remote.sealing import seal_instruction
+from frogzmq.fleet.remote.worker import checkouts, discovery, service
+from frogzmq.fleet.remote.worker.downloads import Downloader
+from frogzmq.fleet.remote.worker.log import MAX_SEGMENTS, JobLog
+from frogzmq.fleet.remote.worker.settings import Policy, SettingsFile, WorkerSettings
+from frogzmq.fleet.remote.worker.validation import check_spec, resolve_inside
 
 JOB = "1" * 32
 

@@ -17,16 +17,16 @@ from support.stores import read_tree, write_tree
 from support.virtual_workers import World
 from support.waiting import DEADLINE_S, wait_until
 
+from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
-from frogzmq.platform import files
-from frogzmq.remote import concurrency
-from frogzmq.remote.environments import Canceled
-from frogzmq.remote.snapshots import add_snapshot
-from frogzmq.remote.worker.checkouts import CheckoutCache
-from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.shared_data import SharedData
-from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire.launch import Share
+from frogzmq.fabric.store.scanning import Scope, scan
+from frogzmq.fabric.wire.launch import Share
+from frogzmq.fleet.remote import concurrency
+from frogzmq.fleet.remote.environments import Canceled
+from frogzmq.fleet.remote.snapshots import add_snapshot
+from frogzmq.fleet.remote.worker.checkouts import CheckoutCache
+from frogzmq.fleet.remote.worker.downloads import Downloader
+from frogzmq.fleet.remote.worker.shared_data import SharedData
 
 DATA = {"a.txt": b"first", "part/b.txt": b"second"}
 TIME_NS = 1_600_000_000_123_456_789

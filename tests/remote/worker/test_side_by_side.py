@@ -11,13 +11,13 @@ from support.fleet import Fleet
 from support.stores import read_tree, write_tree
 from support.waiting import DEADLINE_S
 
-from frogzmq.remote.snapshots import add_snapshot
-from frogzmq.remote.worker.downloads import Downloader
-from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.workspace import Resources, Workspace
-from frogzmq.store.disk import Store
-from frogzmq.store.scanning import Scope, scan
-from frogzmq.wire.launch import JobSpec, Share
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.scanning import Scope, scan
+from frogzmq.fabric.wire.launch import JobSpec, Share
+from frogzmq.fleet.remote.snapshots import add_snapshot
+from frogzmq.fleet.remote.worker.downloads import Downloader
+from frogzmq.fleet.remote.worker.processes import working_dir
+from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
 
 pytestmark = pytest.mark.integration
 

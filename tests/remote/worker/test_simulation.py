@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from support.worker_simulation import CRASH_SITES, Simulation
 
-from frogzmq.platform.files import remove_tree
+from frogzmq.base.platform.files import remove_tree
 
 SITUATIONS = [
     "elastic start",

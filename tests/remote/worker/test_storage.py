@@ -9,12 +9,12 @@ import pytest
 from support.virtual_workers import World
 
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.remote.channel import read_status
-from frogzmq.remote.worker import exports, storage
-from frogzmq.remote.worker.storage import find_ended_jobs
-from frogzmq.store.importing import add_path
-from frogzmq.wire import launch, limits
-from frogzmq.wire.launch import JobState, Results, Share
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire import launch, limits
+from frogzmq.fabric.wire.launch import JobState, Results, Share
+from frogzmq.fleet.remote.channel import read_status
+from frogzmq.fleet.remote.worker import exports, storage
+from frogzmq.fleet.remote.worker.storage import find_ended_jobs
 
 WRITTEN = {"out/model": b"weights", "out/step": b"1", "notes.txt": b"notes"}
 RESULTS = {"model": b"weights", "step": b"1"}

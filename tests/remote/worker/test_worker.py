@@ -9,13 +9,13 @@ import pytest
 from support.waiting import wait_until
 from support.workers import Cluster
 
+from frogzmq.base.platform import processes
 from frogzmq.errors import ConfigError, IntegrityError
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.platform import processes
-from frogzmq.store.checkout import checkout
-from frogzmq.store.disk import Store
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobState, Share
+from frogzmq.fabric.keys.known_hosts import KnownHosts
+from frogzmq.fabric.store.checkout import checkout
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobState, Share
 
 pytestmark = pytest.mark.integration
 
@@ -249,7 +249,9 @@ def test_no_process_survives_its_worker_and_a_restarted_worker_rejoins(cluster):
 
 def test_old_jobs_are_deleted_and_cannot_be_replayed(cluster):
     laptop, a, _ = cluster.machines
-    a.start_worker("--allow", "laptop", before="import frogzmq.remote.worker.storage as s; s.KEPT_JOBS = 1")
+    a.start_worker(
+        "--allow", "laptop", before="import frogzmq.fleet.remote.worker.storage as s; s.KEPT_JOBS = 1"
+    )
     first = laptop.launch(laptop.spec({"a.py": ""}, [a], script="missing.py"), [a])
     assert "missing.py is not among the files" in laptop.wait_for(a, first, JobState.FAILED).detail
     assert "not among the files" not in a.frogzmq("events")

@@ -11,12 +11,12 @@ from support.stores import noise, write_tree
 from support.virtual_workers import World
 
 from frogzmq.errors import ConfigError, StoreFull
-from frogzmq.remote import environments
-from frogzmq.remote.dependencies.installer import Installation
-from frogzmq.remote.worker import spare_space, storage, workspace
-from frogzmq.store.importing import add_path
-from frogzmq.wire import launch
-from frogzmq.wire.launch import JobState, Share
+from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire import launch
+from frogzmq.fabric.wire.launch import JobState, Share
+from frogzmq.fleet.remote import environments
+from frogzmq.fleet.remote.dependencies.installer import Installation
+from frogzmq.fleet.remote.worker import spare_space, storage, workspace
 
 MIB = 1 << 20
 

@@ -7,13 +7,13 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from frogzmq.errors import ConfigError, ContentNotFound
-from frogzmq.remote import accelerators
-from frogzmq.remote.environments import Canceled
-from frogzmq.remote.worker import downloads, spare_space
-from frogzmq.remote.worker.processes import working_dir
-from frogzmq.remote.worker.usage import size_on_disk
-from frogzmq.remote.worker.workspace import Resources, Workspace
-from frogzmq.wire.launch import JobSpec
+from frogzmq.fabric.wire.launch import JobSpec
+from frogzmq.fleet.remote import accelerators
+from frogzmq.fleet.remote.environments import Canceled
+from frogzmq.fleet.remote.worker import downloads, spare_space
+from frogzmq.fleet.remote.worker.processes import working_dir
+from frogzmq.fleet.remote.worker.usage import size_on_disk
+from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
 
 LAUNCHER = "a" * 16
 SPEC = JobSpec(

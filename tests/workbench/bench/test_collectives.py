@@ -12,7 +12,7 @@ import typer
 from rich.console import Console
 from typer.testing import CliRunner
 
-from frogzmq.wire.blocks import split_blocks
+from frogzmq.fabric.wire.blocks import split_blocks
 from frogzmq.workbench.bench.launch import LayoutResult
 from frogzmq.workbench.bench.main import app, check_divisible, make_spec
 from frogzmq.workbench.bench.measure import BackendStats

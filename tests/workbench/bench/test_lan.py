@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.netns import netns_unavailable_reason
 
-from frogzmq.platform.processes import usable_cpu_count
+from frogzmq.base.platform.processes import usable_cpu_count
 from frogzmq.workbench.bench.lan.cpus import default_cores_per_machine, divide_cpus
 from frogzmq.workbench.bench.lan.main import summarize
 from frogzmq.workbench.bench.measure import SampleBlock, merge_ranks

@@ -102,8 +102,8 @@ def test_keyboard_interrupt_leaves_no_processes_or_files() -> None:
 def test_peers_started_by_ranks_exit_with_the_run() -> None:
     code = """
 import time
-from frogzmq.client.lifecycle import connect
-from frogzmq.config import runtime_dir
+from frogzmq.fabric.client.lifecycle import connect
+from frogzmq.fabric.config import runtime_dir
 connection = connect(runtime_dir())
 print("connected", flush=True)
 time.sleep(600)

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from support.waiting import wait_until
 
-from frogzmq.platform import tcp
-from frogzmq.platform.probes import cpu_seconds, private_bytes
-from frogzmq.platform.processes import descendants_of
+from frogzmq.base.platform import tcp
+from frogzmq.base.platform.probes import cpu_seconds, private_bytes
+from frogzmq.base.platform.processes import descendants_of
 from frogzmq.workbench.bench import probes
 
 NONEXISTENT_PID = 2**22 + 1

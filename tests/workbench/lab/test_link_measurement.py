@@ -11,7 +11,7 @@ import time
 import pytest
 from support.tcp import needs_tcp_statistics
 
-from frogzmq.daemon.bandwidth.meter import UplinkMeter
+from frogzmq.fabric.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.workbench.lab.lab import Lab, allow_congestion_control
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
@@ -41,7 +41,7 @@ for op in range(1, 25):
 if rank == 0:
     print("LINKS", json.dumps(links), flush=True)
 if rank == 1:  # The next job on this machine starts with the measured bandwidth.
-    from frogzmq.client import Client
+    from frogzmq.fabric.client import Client
     client = Client()
     print("UPLINK", client.welcome.who.uplink, flush=True)
     client.close()

@@ -14,14 +14,14 @@ import pytest
 from blake3 import blake3
 from zmq.utils import z85
 
-from frogzmq.core import events
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
-from frogzmq.keys.keys import peer_id_of
-from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.types import ConnId
-from frogzmq.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.wire.messages.jobs import JobJoin
+from frogzmq.base.types import ConnId
+from frogzmq.fabric.core import events
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.discovery.known_hosts import KnownHostsSync
+from frogzmq.fabric.keys.keys import peer_id_of
+from frogzmq.fabric.keys.known_hosts import KnownHosts
+from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
+from frogzmq.fabric.wire.messages.jobs import JobJoin
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from support.sites import guess
 from workbench.simulator.test_cluster import all_reduce_of, expected_result, random_inputs
 
-from frogzmq.core.collectives.group import Group
-from frogzmq.core.connections.contact import AMPLE_MIN_BPS
-from frogzmq.core.events import UplinkSample
-from frogzmq.core.plan import owner_shares
-from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
+from frogzmq.fabric.core.collectives.group import Group
+from frogzmq.fabric.core.connections.contact import AMPLE_MIN_BPS
+from frogzmq.fabric.core.events import UplinkSample
+from frogzmq.fabric.core.plan import owner_shares
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

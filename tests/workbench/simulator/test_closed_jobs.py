@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from support.gathering import JobCluster
 
-from frogzmq.core.jobs.rendezvous import CLOSE_TIMEOUT_S
-from frogzmq.wire.messages.jobs import JobFailed, JobFormed
+from frogzmq.fabric.core.jobs.rendezvous import CLOSE_TIMEOUT_S
+from frogzmq.fabric.wire.messages.jobs import JobFailed, JobFormed
 
 CHAIN = [("A", "B"), ("B", "C"), ("C", "D")]
 

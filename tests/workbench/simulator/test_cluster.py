@@ -10,14 +10,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.reference import reference
 
-from frogzmq.core.collectives.group import DONE_DELAY_S
-from frogzmq.core.effects import Send
-from frogzmq.core.events import RankJoined
-from frogzmq.core.plan import make_hosts
+from frogzmq.base.types import ConnId, Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import DeadlineExceeded, IntegrityError, Mismatch, PeerUnreachable, RankLost
-from frogzmq.types import ConnId, Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages.collectives import OpDone
-from frogzmq.wire.messages.groups import GroupOptions
+from frogzmq.fabric.core.collectives.group import DONE_DELAY_S
+from frogzmq.fabric.core.effects import Send
+from frogzmq.fabric.core.events import RankJoined
+from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.wire.messages.collectives import OpDone
+from frogzmq.fabric.wire.messages.groups import GroupOptions
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from support.plans import descriptors
 from support.reference import results
 
-from frogzmq.core.plan import make_hosts
-from frogzmq.core.settings import CoreSettings
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import Mismatch, RankLost
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

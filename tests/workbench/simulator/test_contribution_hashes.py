@@ -5,12 +5,12 @@ from random import Random
 import pytest
 from support.reference import reference
 
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.monitoring.publisher import _op_events
-from frogzmq.digests import digest_chunk, root_of
+from frogzmq.base.digests import digest_chunk, root_of
+from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.errors import IntegrityError, RankLost
-from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
-from frogzmq.wire.messages.collectives import ContributionHash, Have, Want
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.monitoring.publisher import _op_events
+from frogzmq.fabric.wire.messages.collectives import ContributionHash, Have, Want
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from support.sites import LAN, WAN, agreed_sites, guess, make_sites, start_probing, uploads
 
-from frogzmq.core.connections.sites import MAX_PROBES, PROBE_BYTES, Distance, nearest, number_sites
-from frogzmq.core.events import UplinkSample
+from frogzmq.fabric.core.connections.sites import MAX_PROBES, PROBE_BYTES, Distance, nearest, number_sites
+from frogzmq.fabric.core.events import UplinkSample
 from frogzmq.workbench.simulator.network import LinkModel
 
 

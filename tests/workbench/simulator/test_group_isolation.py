@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from support.crowd import LARGE_BYTES, MultiGroupCluster, SimRank
 
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages.groups import GroupOptions
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.wire.messages.groups import GroupOptions
 
 pytestmark = pytest.mark.integration
 

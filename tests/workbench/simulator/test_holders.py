@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from support.reference import reference
 
-from frogzmq.core.plan import make_hosts
+from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.errors import RankLost
-from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
-from frogzmq.wire.messages.collectives import Have
+from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.wire.messages.collectives import Have
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

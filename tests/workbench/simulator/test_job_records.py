@@ -8,10 +8,10 @@ from itertools import permutations
 import pytest
 from support.cluster_life import PairedCluster, Process, formed
 
-from frogzmq.core.connections.contact import other_protocol_text
-from frogzmq.core.events import Received
-from frogzmq.wire.messages.connections import Hello
-from frogzmq.wire.messages.jobs import JobFormed, JobRecordMessage, ParticipantGone
+from frogzmq.fabric.core.connections.contact import other_protocol_text
+from frogzmq.fabric.core.events import Received
+from frogzmq.fabric.wire.messages.connections import Hello
+from frogzmq.fabric.wire.messages.jobs import JobFormed, JobRecordMessage, ParticipantGone
 
 pytestmark = pytest.mark.integration
 

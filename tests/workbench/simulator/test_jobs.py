@@ -7,11 +7,11 @@ import random
 import pytest
 from support.gathering import JobCluster
 
-from frogzmq.core.events import PeerDown
-from frogzmq.core.jobs.kv_store import owner_of
-from frogzmq.types import ConnId, PeerId
-from frogzmq.wire.messages.jobs import JobFailed, JobFormed, JobNote, ParticipantGone
-from frogzmq.wire.messages.key_value import KeyValueOp
+from frogzmq.base.types import ConnId, PeerId
+from frogzmq.fabric.core.events import PeerDown
+from frogzmq.fabric.core.jobs.kv_store import owner_of
+from frogzmq.fabric.wire.messages.jobs import JobFailed, JobFormed, JobNote, ParticipantGone
+from frogzmq.fabric.wire.messages.key_value import KeyValueOp
 
 CHAIN = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
 

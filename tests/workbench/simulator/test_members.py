@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from frogzmq.core.effects import Dial
-from frogzmq.core.events import PeerDown
-from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.fabric.core.effects import Dial
+from frogzmq.fabric.core.events import PeerDown
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1000,))

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import Mismatch, RankLost
+from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 
@@ -242,7 +242,7 @@ def test_killed_machine_fails_pending_receives() -> None:
 
 
 def test_messages_do_not_consume_collective_sequence_numbers() -> None:
-    from frogzmq.types import Descriptor, OpKind, ReduceOp
+    from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 
     cluster = joined_cluster([1, 1])
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "int32", (1,))

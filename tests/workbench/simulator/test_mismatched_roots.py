@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import Mismatch
-from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.receipts import MAX_RECORDS, Difference, first_difference
-from frogzmq.core.collectives.status import receipts_of
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import IntegrityError, Mismatch, RankLost
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.messages.groups import GroupOptions
+from frogzmq.fabric.core.collectives.receipts import MAX_RECORDS, Difference, first_difference
+from frogzmq.fabric.core.collectives.status import receipts_of
+from frogzmq.fabric.wire.messages.groups import GroupOptions
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 
@@ -243,7 +243,7 @@ def test_local_data_is_not_hashed_without_receipts(
         raise AssertionError("No data should be hashed.")
 
     # op_buffers imports both functions by name, so its own references must be patched too.
-    for module in ("frogzmq.digests", "frogzmq.memory.op_buffers"):
+    for module in ("frogzmq.base.digests", "frogzmq.fabric.memory.op_buffers"):
         monkeypatch.setattr(f"{module}.digest_chunk", fail)
         monkeypatch.setattr(f"{module}.tensor_root", fail)
     cluster = Cluster([3])

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.core.connections.contact import INBOUND_SCHEME, address_of
-from frogzmq.core.connections.table import RELAY_IDLE_S
-from frogzmq.core.effects import Dial
-from frogzmq.core.events import LinkDown
-from frogzmq.core.settings import CoreSettings
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.base import Message
+from frogzmq.base.types import PeerId
+from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME, address_of
+from frogzmq.fabric.core.connections.table import RELAY_IDLE_S
+from frogzmq.fabric.core.effects import Dial
+from frogzmq.fabric.core.events import LinkDown
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.base import Message
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 SEEDS = range(4)

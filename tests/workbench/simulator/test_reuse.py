@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 from support.sites import agreed_sites, guess, make_sites
 
-from frogzmq.core.collectives.repair import REBUILD_TIMEOUT_S
-from frogzmq.core.plan import Sites, make_hosts, make_plan
-from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.reuse import receiving
-from frogzmq.daemon.reuse.guesses import WHOLE_BROADCASTS
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import Mismatch, RankLost
-from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.wire.blocks import BLOCK_BYTES, SMALL_BROADCAST_BYTES
+from frogzmq.fabric.core.collectives.repair import REBUILD_TIMEOUT_S
+from frogzmq.fabric.core.plan import Sites, make_hosts, make_plan
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.reuse import receiving
+from frogzmq.fabric.daemon.reuse.guesses import WHOLE_BROADCASTS
+from frogzmq.fabric.wire.blocks import BLOCK_BYTES, SMALL_BROADCAST_BYTES
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 
@@ -26,7 +26,7 @@ LAYOUTS = ["ab", "abc", "aabb"]
 @pytest.fixture(autouse=True)
 def no_reclaim(monkeypatch):
     """Some kernels reclaim pages without any pressure, which would change the counts."""
-    monkeypatch.setattr("frogzmq.platform.memory.mark_reclaimable", lambda *_: True)
+    monkeypatch.setattr("frogzmq.base.platform.memory.mark_reclaimable", lambda *_: True)
 
 
 def make_cluster(layout="ab", cache_bytes=1 << 30, **options):

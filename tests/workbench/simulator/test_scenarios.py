@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 from frogzmq.cli.main import app
 from frogzmq.errors import ConfigError
-from frogzmq.wire import frames
-from frogzmq.wire.messages.membership import GossipControl
+from frogzmq.fabric.wire import frames
+from frogzmq.fabric.wire.messages.membership import GossipControl
 from frogzmq.workbench.simulator.main import METRIC_LABELS
 from frogzmq.workbench.simulator.runner import Simulation
 from frogzmq.workbench.simulator.scenario import Scenario, builtin_directory, load_scenario

@@ -9,11 +9,11 @@ import pytest
 from support.samples import cell_id, cells, sample
 from support.sites import agreed_sites, guess, make_sites, uploads
 
-from frogzmq.core.events import UplinkSample
-from frogzmq.core.settings import CoreSettings
+from frogzmq.base.types import REDUCING, ROOTED, Descriptor, Mode, OpKind, Order, ReduceOp, dtype_of
 from frogzmq.errors import RankLost
-from frogzmq.types import REDUCING, ROOTED, Descriptor, Mode, OpKind, Order, ReduceOp, dtype_of
-from frogzmq.wire.messages.groups import GroupOptions
+from frogzmq.fabric.core.events import UplinkSample
+from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.wire.messages.groups import GroupOptions
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 
@@ -294,7 +294,7 @@ def test_results_have_the_bits_of_the_flat_plan_with_many_seeds(cell):
 @pytest.mark.parametrize("cell", cells("half", "quarter", "complex"), ids=cell_id)
 def test_prefix_of_a_narrow_dtype_is_not_rounded(cell, monkeypatch):
     """A site sends a prefix of float8 only if it has more than four parts. The span has several blocks."""
-    monkeypatch.setattr("frogzmq.core.plan.chunk_size.MIN_CHUNK_BYTES", SIZE)
+    monkeypatch.setattr("frogzmq.fabric.core.plan.chunk_size.MIN_CHUNK_BYTES", SIZE)
     dtype, reduce = cell
     placement = [0] * 5 + [1] * 5 + [2] * 5 + [3] * 5
     cluster = make_sites("abcc", placement=placement, order=Order.RANK)

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from support.sites import guess, make_sites
 
-from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.workbench.simulator.network import LinkModel
 
 SMALL_GATHER = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (8,))

@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 from support.cluster_life import PairedCluster, Process
 
-from frogzmq.core.effects import Send
-from frogzmq.core.events import JobRequestReceived
-from frogzmq.types import ConnId
-from frogzmq.wire.messages.stopping import (
+from frogzmq.base.types import ConnId
+from frogzmq.fabric.core.effects import Send
+from frogzmq.fabric.core.events import JobRequestReceived
+from frogzmq.fabric.wire.messages.stopping import (
     MemberLeftNotice,
     TeamStop,
     TeamStopNotice,

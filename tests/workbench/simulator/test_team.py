@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from frogzmq.fabric.wire.messages.heartbeats import StopRequest, TeamPhase
 from frogzmq.team import schedule
 from frogzmq.team.protocol import agreement, events, following
 from frogzmq.team.protocol.states import State
-from frogzmq.wire.messages.heartbeats import StopRequest, TeamPhase
 from frogzmq.workbench.simulator.team.faults import run_with_faults
 from frogzmq.workbench.simulator.team.member import SimMember
 from frogzmq.workbench.simulator.team.records import InvariantViolation

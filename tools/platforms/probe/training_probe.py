@@ -28,15 +28,15 @@ def team_member():
 
 def has_teammate(member) -> bool:
     """Return whether another member works, or is so far that the next step will wait for it."""
+    from frogzmq.fabric.wire.messages.heartbeats import TeamPhase
     from frogzmq.team.protocol.roster import ACTIVE_PHASES
-    from frogzmq.wire.messages.heartbeats import TeamPhase
 
     with member._driver.lock:
         return bool(member._machine.roster.teammates(TeamPhase.READY, *ACTIVE_PHASES))
 
 
 def is_stopping(member) -> bool:
-    from frogzmq.wire.messages.heartbeats import StopRequest
+    from frogzmq.fabric.wire.messages.heartbeats import StopRequest
 
     return member.stop_request == StopRequest.PAUSE
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from frogzmq.base.logs import log_routine
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.transformers.merging.adapter import Adapter, apply_adapter, read_adapter
 from frogzmq.integrations.transformers.merging.base import (
@@ -34,7 +35,6 @@ from frogzmq.integrations.transformers.repositories import (
     saved_class,
     stored_quantization,
 )
-from frogzmq.logs import log_routine
 
 logger = logging.getLogger(__name__)
 

@@ -20,13 +20,13 @@ from peft import MODEL_TYPE_TO_PEFT_MODEL_MAPPING, PeftConfig, PeftModel, load_p
 from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.adapter_record import RECORD_FILE, AdapterRecord, read_record
 from frogzmq.integrations.transformers.merging.patterns import ADAPTER_COMPANIONS
 from frogzmq.integrations.transformers.repositories import find_file
 from frogzmq.integrations.transformers.sizes import tied_names
 from frogzmq.streaming.tensor import streams_of
-from frogzmq.text import list_some
 
 Steps: TypeAlias = dict[nn.Module, list[Callable[[], None]]]
 """The calls that wait until a block is in memory, by the layer that they change."""

@@ -20,12 +20,12 @@ from torch import Tensor
 from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
 from transformers.modeling_utils import load_state_dict
 
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.transformers.loading import Loader, replacing_weight_loader
 from frogzmq.integrations.transformers.merging.adapter import Adapter
 from frogzmq.integrations.transformers.repositories import saved_class, stored_quantization
 from frogzmq.streaming.placement import Budgets
-from frogzmq.text import list_some
 
 logger = logging.getLogger(__name__)
 

@@ -22,15 +22,15 @@ from transformers import GenerationConfig
 from transformers.utils import CONFIG_NAME, GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 from transformers.utils import logging as progress
 
+from frogzmq.base.files import check_parent_dir, disk_of, explain_os_errors
+from frogzmq.base.platform import files
+from frogzmq.base.platform.processes import trim_heap
+from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError, StoreFull
-from frogzmq.files import check_parent_dir, disk_of, explain_os_errors
 from frogzmq.integrations.transformers.merging.adapter import Steps
 from frogzmq.integrations.transformers.merging.base import Base
 from frogzmq.integrations.transformers.sizes import streamable_weights, tied_names
-from frogzmq.platform import files
-from frogzmq.platform.processes import trim_heap
 from frogzmq.streaming.parameters import make_resident
-from frogzmq.text import format_bytes
 
 
 @contextmanager

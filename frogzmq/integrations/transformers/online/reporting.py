@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from frogzmq.fabric.wire.team import MetricTotal, MetricTotals, Reduction
 from frogzmq.integrations.attributes import replaced
 from frogzmq.team.totals import deviation_of, mean_of
-from frogzmq.wire.team import MetricTotal, MetricTotals, Reduction
 
 
 def without_direct_tracking(trainer: Any) -> AbstractContextManager[None]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from packaging.version import Version
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
 from frogzmq.integrations.transformers.losses import LOSS_METHODS, is_overridden, trl_classes
 from frogzmq.team.data.batching import has_batch_norm
 

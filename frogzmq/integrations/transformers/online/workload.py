@@ -9,7 +9,8 @@ from typing import Any
 from torch import nn
 from transformers.trainer_utils import has_length
 
-from frogzmq.advice import option
+from frogzmq.base.advice import option
+from frogzmq.base.text import plural
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.options import TeamOptions
@@ -26,7 +27,6 @@ from frogzmq.integrations.transformers.workload import ACCUMULATION, GLOBAL_BATC
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team.division import Division
 from frogzmq.team.team import Team
-from frogzmq.text import plural
 
 logger = logging.getLogger(__name__)
 

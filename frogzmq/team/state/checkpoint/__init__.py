@@ -13,24 +13,24 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.advice import option
-from frogzmq.client.store import StoreClient
-from frogzmq.config import environment, locate_runtime_dir
+from frogzmq.backend.tensors.conversion import Bytes
+from frogzmq.base.advice import option
+from frogzmq.base.files import expand_path
+from frogzmq.base.logs import log_routine
+from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
-from frogzmq.files import expand_path
-from frogzmq.logs import log_routine
-from frogzmq.runtime.directories import is_listening
-from frogzmq.store import checkpoint_entries
-from frogzmq.store.checkpoints import DISK_TIMEOUT_S, PREVIOUS_SUFFIX, CheckpointFiles
-from frogzmq.store.disk import Store
-from frogzmq.store.states import data_chunks
+from frogzmq.fabric.client.store import StoreClient
+from frogzmq.fabric.config import environment, locate_runtime_dir
+from frogzmq.fabric.runtime.directories import is_listening
+from frogzmq.fabric.store import checkpoint_entries
+from frogzmq.fabric.store.checkpoints import DISK_TIMEOUT_S, PREVIOUS_SUFFIX, CheckpointFiles
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.states import data_chunks
+from frogzmq.fabric.wire.team import StateManifest
 from frogzmq.team.state.checkpoint.background import BackgroundWriter
 from frogzmq.team.state.checkpoint.decision import Action
 from frogzmq.team.state.checkpoint.finite import FiniteCheck
 from frogzmq.team.state.content import Assembly, Content
-from frogzmq.tensors.conversion import Bytes
-from frogzmq.text import format_bytes, format_duration
-from frogzmq.wire.team import StateManifest
 
 if TYPE_CHECKING:
     from frogzmq.team.state.checkpoint.dcp import CheckpointReader, CheckpointWriter

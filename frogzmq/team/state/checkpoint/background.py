@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from multiprocessing.util import Finalize
 
-from frogzmq.platform import forks
+from frogzmq.base.platform import forks
 from frogzmq.team.state.content import Content
 
 logger = logging.getLogger(__name__)

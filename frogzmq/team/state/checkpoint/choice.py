@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Set
 from pathlib import Path
 
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.client.script import digest_words
-from frogzmq.config import path_for_user
-from frogzmq.store.checkpoints import PREVIOUS_SUFFIX, CheckpointFiles
+from frogzmq.base.text import list_some
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.client.script import digest_words
+from frogzmq.fabric.config import path_for_user
+from frogzmq.fabric.store.checkpoints import PREVIOUS_SUFFIX, CheckpointFiles
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fabric.wire.team import Position, Setup, StateManifest
 from frogzmq.team.protocol.events import Log
 from frogzmq.team.state.checkpoint import finishing
 from frogzmq.team.state.checkpoint.decision import Action, Default, Reason, SavedRun, decide
 from frogzmq.team.state.checkpoint.resume import WITHOUT_CHECKPOINT, read_saved_run
 from frogzmq.team.state.checkpoint.stops import forget_stops
-from frogzmq.text import list_some
-from frogzmq.wire.runs import RunChoice
-from frogzmq.wire.team import Position, Setup, StateManifest
 
 LISTED_SETTINGS = 3
 

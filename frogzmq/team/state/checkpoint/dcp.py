@@ -15,7 +15,10 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
+from frogzmq.backend.tensors.conversion import host_copy
+from frogzmq.backend.tensors.digests import tensor_digest
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import METADATA_KEY, Position
 from frogzmq.team.state.checkpoint.optimizer_names import (
     NO_STATE,
     NamedOptimizerState,
@@ -24,9 +27,6 @@ from frogzmq.team.state.checkpoint.optimizer_names import (
 )
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import omitted_tensors
-from frogzmq.tensors.conversion import host_copy
-from frogzmq.tensors.digests import tensor_digest
-from frogzmq.wire.team import METADATA_KEY, Position
 
 T = TypeVar("T")
 

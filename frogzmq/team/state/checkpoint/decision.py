@@ -7,9 +7,9 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import NamedTuple
 
-from frogzmq.client.launches import LaunchInfo
-from frogzmq.wire.runs import CheckpointRecord, RunChoice
-from frogzmq.wire.team import Position, Setup
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.wire.runs import CheckpointRecord, RunChoice
+from frogzmq.fabric.wire.team import Position, Setup
 
 NO_SETTINGS: Mapping[str, str] = MappingProxyType({})
 

@@ -15,10 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.base.platform import files, forks
 from frogzmq.errors import FrogError
-from frogzmq.platform import files, forks
-from frogzmq.store.checkpoints import CheckpointFiles
-from frogzmq.wire.team import Position
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.wire.team import Position
 
 logger = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ import numpy as np
 import torch
 
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.digests import digest_chunk
+from frogzmq.backend.tensors.conversion import Bytes, read_bytes
+from frogzmq.base.digests import digest_chunk
 from frogzmq.errors import IntegrityError
+from frogzmq.fabric.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, StateManifest, TensorEntry
 from frogzmq.team.state.content import Content, encode
-from frogzmq.tensors.conversion import Bytes, read_bytes
-from frogzmq.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, StateManifest, TensorEntry
 
 TensorPath = tuple[str, ...]  # the keys that lead to a tensor in a state
 ChunkReader = Callable[[str], Bytes | None]

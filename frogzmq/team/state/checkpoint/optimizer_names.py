@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from frogzmq.errors import ConfigError
-from frogzmq.wire.team import METADATA_KEY
+from frogzmq.fabric.wire.team import METADATA_KEY
 
 NO_STATE = ""  # in place of a key: the optimizer has never updated this parameter
 _TRAINABLE_KEY = "requires grad"  # in format-1 states: the names of the parameters that are not frozen

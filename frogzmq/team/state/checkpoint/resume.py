@@ -6,16 +6,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from frogzmq.config import path_for_user
 from frogzmq.errors import ConfigError, IntegrityError
-from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.config import path_for_user
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.protocol.events import Log
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.decision import Action, SavedRun
 from frogzmq.team.state.checkpoint.stops import is_stop_lifted
 from frogzmq.team.state.content import describe
-from frogzmq.wire.team import Position, Setup
 
 WITHOUT_CHECKPOINT = "Training begins at step 0, unless another member has a state."
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.platform import files
-from frogzmq.store.checkpoints import CheckpointFiles
+from frogzmq.base.platform import files
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
 
 
 def lift_stop(folder: Path) -> None:

@@ -22,21 +22,21 @@ from typing import Any, NamedTuple
 import torch
 from pydantic import ValidationError
 
-from frogzmq.client.calls import RemoteCalls
-from frogzmq.client.store import Offer
-from frogzmq.digests import Buffer
+from frogzmq.backend.tensors.handoff import Handoff
+from frogzmq.base.digests import Buffer
+from frogzmq.base.platform import forks, processes
+from frogzmq.base.types import PeerId
 from frogzmq.errors import GroupBroken, WireError
-from frogzmq.platform import forks, processes
-from frogzmq.store import states
+from frogzmq.fabric.client.calls import RemoteCalls
+from frogzmq.fabric.client.store import Offer
+from frogzmq.fabric.store import states
+from frogzmq.fabric.wire.content import ChunkRef, build_manifest
+from frogzmq.fabric.wire.messages.heartbeats import TeamPhase
+from frogzmq.fabric.wire.team import ManifestChunks, Position, StateOffer, StateRequest
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import MemberInfo
 from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.content import Content, LocalResult
-from frogzmq.tensors.handoff import Handoff
-from frogzmq.types import PeerId
-from frogzmq.wire.content import ChunkRef, build_manifest
-from frogzmq.wire.messages.heartbeats import TeamPhase
-from frogzmq.wire.team import ManifestChunks, Position, StateOffer, StateRequest
 
 MIN_KEPT_STEPS = 2  # for a member that has missed more, the state is no larger than the results
 LARGE_RESULT_BYTES = 16 << 20  # see ``Donor``

@@ -17,17 +17,17 @@ from typing import Literal, TypeVar
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
+from frogzmq.backend.tensors.conversion import Bytes
+from frogzmq.base.text import plural
+from frogzmq.base.types import PeerId
 from frogzmq.errors import FrogError, GroupBroken, IntegrityError, WireError
-from frogzmq.store import states
+from frogzmq.fabric.store import states
+from frogzmq.fabric.wire.content import ChunkRef
+from frogzmq.fabric.wire.team import Position, StateManifest, StateOffer, StateRequest
 from frogzmq.team.driver import MachineDriver
 from frogzmq.team.protocol.events import MemberInfo, Transfer
 from frogzmq.team.session import is_recoverable, service_of
 from frogzmq.team.state.content import Assembly, Content, StateChunk
-from frogzmq.tensors.conversion import Bytes
-from frogzmq.text import plural
-from frogzmq.types import PeerId
-from frogzmq.wire.content import ChunkRef
-from frogzmq.wire.team import Position, StateManifest, StateOffer, StateRequest
 
 _CORRUPT = "A chunk did not match its digest. Check that machine's memory."
 

@@ -23,11 +23,11 @@ import typer
 from rich.filesize import decimal
 from rich.table import Table
 
-from frogzmq.commands import console
-from frogzmq.compat import module_command
-from frogzmq.config import environment
+from frogzmq.base.compat import module_command
+from frogzmq.base.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.errors import ConfigError
-from frogzmq.files import check_parent_dir, expand_path, write_atomic
+from frogzmq.fabric.config import environment
+from frogzmq.fleet.commands import console
 from frogzmq.workbench.bench.lab.mpi import find_mpirun, launch
 from frogzmq.workbench.bench.measure import SampleBlock, all_times, parse_message
 from frogzmq.workbench.bench.spec import WORKER_MODULE, Spec

@@ -13,9 +13,9 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from frogzmq.compat import SAFE_PATH
+from frogzmq.base.compat import SAFE_PATH
+from frogzmq.base.platform.processes import terminate
 from frogzmq.errors import ConfigError
-from frogzmq.platform.processes import terminate
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.namespaces import command_in
 from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment, read_output, start_process

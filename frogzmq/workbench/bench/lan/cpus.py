@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.platform import processes
+from frogzmq.base.platform import processes
 
 MAX_DEFAULT_CORES = 8  # as many as a peer's thread pool uses
 

@@ -10,8 +10,8 @@ import sys
 import tempfile
 from dataclasses import asdict
 
-from frogzmq.config import environment
 from frogzmq.errors import FrogError
+from frogzmq.fabric.config import environment
 from frogzmq.workbench.bench.lan import cpus
 from frogzmq.workbench.bench.lan.spec import LanSpec
 from frogzmq.workbench.bench.launch import Collector, RankFailed, Ranks

@@ -12,12 +12,12 @@ from rich.console import Console
 from rich.table import Table
 
 from frogzmq import __version__
-from frogzmq.config import environment
-from frogzmq.daemon.workers import FEW_CORES
+from frogzmq.base.platform import IS_LINUX
+from frogzmq.base.platform.processes import usable_cpu_count
+from frogzmq.base.text import plural
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.platform import IS_LINUX
-from frogzmq.platform.processes import usable_cpu_count
-from frogzmq.text import plural
+from frogzmq.fabric.config import environment
+from frogzmq.fabric.daemon.workers import FEW_CORES
 from frogzmq.workbench.bench.lan import cpus
 from frogzmq.workbench.bench.lan.spec import MIN_BULK_BYTES, LanSpec
 from frogzmq.workbench.bench.measure import SampleBlock, all_times, by_cell, parse_message

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 import frogzmq
-from frogzmq.platform.processes import _peak_rss_bytes
+from frogzmq.base.platform.processes import _peak_rss_bytes
 from frogzmq.workbench.bench.collectives import Case
 from frogzmq.workbench.bench.lan import cpus
 from frogzmq.workbench.bench.measure import SampleBlock, emit

@@ -6,8 +6,8 @@ import random
 from itertools import combinations
 
 from frogzmq.errors import DeadlineExceeded, RankLost
+from frogzmq.fabric.wire.messages.heartbeats import StopRequest
 from frogzmq.team.protocol import events
-from frogzmq.wire.messages.heartbeats import StopRequest
 from frogzmq.workbench.simulator.team.records import require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
 from frogzmq.workbench.simulator.team.team import SimTeam

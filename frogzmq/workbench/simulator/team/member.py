@@ -7,7 +7,11 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
+from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, Mismatch, RankLost
+from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.heartbeats import Batching, Heartbeat, Startup, StopRequest
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.encodings import GradientSize
@@ -18,10 +22,6 @@ from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS, PiecePlanner, Plan
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.schedule import Spans, name_of
-from frogzmq.types import PeerId
-from frogzmq.wire.messages.base import Identity
-from frogzmq.wire.messages.heartbeats import Batching, Heartbeat, Startup, StopRequest
-from frogzmq.wire.team import UNBOUNDED_END, Position, Setup
 from frogzmq.workbench.simulator.team.records import Contribution, History, Snapshot, require
 from frogzmq.workbench.simulator.team.scenario import TeamScenario
 from frogzmq.workbench.simulator.world import World

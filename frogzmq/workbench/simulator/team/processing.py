@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from frogzmq.core.jobs.heartbeats import HeartbeatQueue
+from frogzmq.fabric.core.jobs.heartbeats import HeartbeatQueue
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatReceived
 from frogzmq.team.protocol.events import MemberInfo
-from frogzmq.wire.messages.heartbeats import Heartbeat, HeartbeatReceived
 from frogzmq.workbench.simulator.team.member import SimMember, Surroundings
 from frogzmq.workbench.simulator.team.records import Snapshot
 

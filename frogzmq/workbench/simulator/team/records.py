@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from frogzmq.errors import InternalError
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team import schedule
 from frogzmq.team.protocol.payoff import Timing
 from frogzmq.team.schedule import Spans
-from frogzmq.wire.team import Position
 
 
 class InvariantViolation(InternalError):

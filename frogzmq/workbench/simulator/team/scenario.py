@@ -6,9 +6,9 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from frogzmq.compat import Self
+from frogzmq.base.compat import Self
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.schedule import Spans, count, first, split
-from frogzmq.wire.team import Position
 
 UNEQUAL_STEPS = 150  # enough for followers to be chosen several times
 

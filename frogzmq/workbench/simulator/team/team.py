@@ -8,11 +8,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, TeamPhase
+from frogzmq.fabric.wire.team import Position
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.messages.heartbeats import Heartbeat, TeamPhase
-from frogzmq.wire.team import Position
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.team.member import SimMember
 from frogzmq.workbench.simulator.team.processing import BusyMember, ProcessingCost

@@ -1,0 +1,1 @@
+"""The implementation of ``frogzmq.base.platform`` for Linux."""

@@ -1,1 +1,0 @@
-"""The peer daemon: the sockets, threads and files around the I/O-free state machine in ``frogzmq.core``."""

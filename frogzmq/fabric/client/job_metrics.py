@@ -1,0 +1,160 @@
+"""The metrics of a job on a worker. Its processes write them to a file, which outlasts them."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from frogzmq.base.platform import files, forks
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.launch import BestModel, JobMetrics
+from frogzmq.fabric.wire.metrics import LOSS, MAX_METRICS, Curve, CurvePoint, MetricValue, encode_value
+from frogzmq.fabric.wire.reports import printable
+
+FILE_NAME = "metrics.json"
+UNSAVED_FILE_NAME = "metrics-unsaved.json"  # Its first line has the values that are newer than that file.
+SAVE_INTERVAL_S = 1.0
+OTHER_CURVE_POINTS = 32  # for each metric except the loss, so that all of them fit into one reply
+LOCK_WAIT_S = 0.2  # for another process of the job that is writing the file
+
+
+def read_metrics(directory: Path) -> JobMetrics:
+    """Return what the job in ``directory`` has reported so far, which may be nothing."""
+    saved = _read(directory / FILE_NAME)
+    unsaved = _read(directory / UNSAVED_FILE_NAME)
+    latest = saved.latest | unsaved.latest
+    if unsaved.step is None or len(latest) > MAX_METRICS:
+        return saved
+    curves = dict(saved.curves)
+    for name, points in unsaved.curves.items():
+        curves[name] = _new_curve(name, [*curves.get(name, []), *points]).points
+    return saved.model_copy(update={"step": unsaved.step, "latest": latest, "curves": curves})
+
+
+def _read(path: Path) -> JobMetrics:
+    with suppress(OSError, ValidationError), path.open("rb") as file:
+        return JobMetrics.model_validate_json(file.readline(limits.CALL_BYTES // 4 * 3))
+    return JobMetrics()
+
+
+class MetricsFile:
+    """One process's part in the file that all of a job's processes share, including earlier and later ones.
+
+    The caller serializes the calls.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._unsaved_path = directory / UNSAVED_FILE_NAME
+        self._pid = forks.current_pid()
+        self._step: int | None = None
+        self._latest: dict[str, MetricValue] = {}
+        self._curves: dict[str, Curve] = {}
+        self._best: BestModel | None = None
+        self._next_save_at = -math.inf
+        self._has_new_step = False
+        self._unsaved: set[str] = set()
+        self._seen = JobMetrics()  # the file, as this process last read or wrote it
+        self._merge(read_metrics(directory))
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child's copy, which must not be saved."""
+        return forks.current_pid() != self._pid
+
+    def record_step(self, step: int) -> None:
+        self._step, self._has_new_step = step, True
+
+    def record_metrics(self, step: int, values: Mapping[str, float]) -> None:
+        for logged_name, value in values.items():
+            name = _stored_name(logged_name)
+            if self._can_track(name):
+                self._unsaved.add(name)
+                self._latest[name] = encode_value(float(value))
+                self._curves.setdefault(name, _new_curve(name)).add_value(step, float(value))
+
+    def record_best(
+        self, step: int, values: Mapping[str, float], metric: str, greater_is_better: bool
+    ) -> None:
+        names = sorted(values, key=lambda name: name != metric)[:MAX_METRICS]
+        metrics = {_stored_name(name): encode_value(float(values[name])) for name in names}
+        self._best = BestModel(
+            metric=_stored_name(metric), greater_is_better=greater_is_better, step=step, metrics=metrics
+        )
+
+    def save_latest(self) -> None:
+        """Make the latest values outlast a kill with one small write, and save the curves at intervals."""
+        latest = {name: self._latest[name] for name in self._unsaved}
+        curves = {name: self._curves[name].points[-1:] for name in self._unsaved}
+        line = JobMetrics(step=self._step, latest=latest, curves=curves).model_dump_json() + "\n"
+        with suppress(OSError):
+            # Truncating the file would be slow, and would leave it without values for a moment.
+            descriptor = os.open(self._unsaved_path, os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                os.write(descriptor, line.encode())
+            finally:
+                os.close(descriptor)
+        if time.monotonic() >= self._next_save_at:
+            self.save()
+            self._next_save_at = time.monotonic() + SAVE_INTERVAL_S
+
+    def save(self) -> None:
+        """Write any changes. This runs in the training loop, so it neither waits for the disk nor fails."""
+        if not (self._has_new_step or self._unsaved or self._best != self._seen.best) or self.is_inherited:
+            return
+        with suppress(OSError):
+            lock = files.open_directory_lock(self._directory)
+            try:
+                files.lock(lock, LOCK_WAIT_S)  # If its holder is suspended, write without it.
+                self._merge(read_metrics(self._directory))
+                self._write()
+            finally:
+                os.close(lock)
+
+    def _can_track(self, name: str) -> bool:
+        return name in self._curves or len(self._curves) < MAX_METRICS
+
+    def _merge(self, stored: JobMetrics) -> None:
+        """Adopt what other processes have written, unless this one has a value for the same or a later step.
+
+        A value that this process has seen before does not count, so a run can go back to a checkpoint.
+        """
+        seen, self._seen = self._seen, stored
+        if self._best == seen.best:
+            self._best = stored.best
+        if stored.step not in (None, seen.step):
+            self._step = max(stored.step or 0, self._step or 0) if self._has_new_step else stored.step
+        for name, value in stored.latest.items():
+            points = stored.curves.get(name)
+            if not points or points == seen.curves.get(name) or not self._can_track(name):
+                continue
+            if name not in self._unsaved or points[-1][0] > self._curves[name].points[-1][0]:
+                self._latest[name] = value
+                self._curves[name] = _new_curve(name, points)
+
+    def _write(self) -> None:
+        curves = {name: list(curve.points) for name, curve in self._curves.items()}
+        metrics = JobMetrics(step=self._step, latest=dict(self._latest), best=self._best, curves=curves)
+        unfinished = self._directory / f"metrics-{self._pid}.partial"
+        unfinished.write_text(metrics.model_dump_json(), encoding="utf-8")
+        files.replace(unfinished, self._directory / FILE_NAME)
+        self._seen, self._has_new_step, self._unsaved = metrics, False, set()
+        with suppress(FileNotFoundError):
+            os.truncate(self._unsaved_path, 0)
+
+
+def _stored_name(name: str) -> str:
+    return printable(name)[: limits.METRIC_NAME_CHARS]
+
+
+def _new_curve(name: str, points: Iterable[CurvePoint] = ()) -> Curve:
+    curve = Curve(limits.CURVE_POINTS if name == LOSS else OTHER_CURVE_POINTS)
+    for point in points:
+        curve.add_point(point)
+    return curve

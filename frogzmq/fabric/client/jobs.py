@@ -1,0 +1,323 @@
+"""The client side of jobs: joining and leaving a job, and calls to its key-value store.
+
+A *participant* is a process that takes part in a job: either a launcher that represents its ranks, or a
+single rank. A *round* is one agreed set of participants.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import queue
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
+from frogzmq.fabric.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
+from frogzmq.fabric.client.handles import PendingReply, copy_error
+from frogzmq.fabric.client.session import PeerSession
+from frogzmq.fabric.config import QUEUED_JOB_VARIABLE, environment
+from frogzmq.fabric.wire import local
+from frogzmq.fabric.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_CALLS, clip
+from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived
+from frogzmq.fabric.wire.messages.jobs import (
+    JobClose,
+    JobCloseNotice,
+    JobFailed,
+    JobFormed,
+    JobJoin,
+    JobJson,
+    JobLeave,
+    JobNote,
+    JobStatusReply,
+    JobStatusRequest,
+    ParticipantGone,
+)
+from frogzmq.fabric.wire.messages.key_value import (
+    KeyValueCall,
+    KeyValueOutcome,
+    KeyValueReply,
+    KeyValueRequest,
+)
+from frogzmq.fabric.wire.messages.stopping import (
+    MemberLeftNotice,
+    TeamStopNotice,
+    TeamStopReply,
+    TeamStopRequest,
+)
+
+DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
+# Added to a call's own timeout, so that the peer's more specific error can arrive first. That error says
+# which participants have not joined, or that the machine that stores a key is not responding.
+REPLY_GRACE_S = 8.0
+# A participant is on standby while it waits for a free slot in a full job. The peer then sends it a status
+# note every few seconds. After this long without a note, the peer is assumed to be stuck.
+STANDBY_NOTE_TIMEOUT_S = 20.0
+QUERY_TIMEOUT_S = 5.0
+
+
+def resolve_rendezvous_endpoints(text: str) -> list[str]:
+    """Resolve an ``--rdzv-endpoint`` (``host`` or ``host:port``) to endpoints at which a peer may listen.
+
+    No rendezvous server runs at that address. It can be the address of any machine in the job. Users often
+    give the port of another rendezvous backend (29400), so the peer's default port is always included. A
+    loopback address yields no endpoints.
+
+    Raises:
+        ConfigError: ``text`` is not a valid address.
+        PeerUnreachable: The host name cannot be resolved.
+    """
+    host, colon, port = text.strip().rpartition(":")
+    any_port = colon and port == "0" and (":" not in host or host.endswith("]"))  # as in `localhost:0`
+    endpoint = as_endpoint(host if any_port else text.strip(), DEFAULT_PORT)
+    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    ports = dict.fromkeys([int(port), DEFAULT_PORT])
+    addresses = [address for address in resolve_host(host.strip("[]")) if is_dialable(address)]
+    return [tcp_endpoint(address, port) for address in addresses for port in ports][:MAX_JOB_ADDRESSES]
+
+
+def resolve_host(host: str, timeout_s: float = DNS_TIMEOUT_S) -> list[str]:
+    """Return the IP addresses of ``host``. Raise ``PeerUnreachable`` if it cannot be resolved in time."""
+    with suppress(ValueError):
+        return [str(ipaddress.ip_address(host))]
+    answers: queue.SimpleQueue[list[str] | str] = queue.SimpleQueue()  # the addresses, or an error message
+
+    def resolve() -> None:
+        try:
+            rows = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            answers.put(list(dict.fromkeys(str(row[4][0]) for row in rows)))
+        except (OSError, UnicodeError) as error:
+            answers.put(str(getattr(error, "strerror", None) or error))
+
+    threading.Thread(target=resolve, name="frogzmq-name", daemon=True).start()
+    try:
+        answer = answers.get(timeout=timeout_s)
+    except queue.Empty:
+        answer = f"no name server answered within {timeout_s:g} s"
+    if isinstance(answer, str):
+        raise PeerUnreachable(
+            f"Cannot resolve the host name {host!r} on this machine: {answer}. Use the address of any "
+            "machine in the job, or omit the endpoint."
+        )
+    return answer
+
+
+def validate_job_name(name: str) -> str:
+    """Return ``name`` if it is a valid job name, or raise ``ConfigError``."""
+    if not 0 < len(name) <= 64 or not (name.isascii() and name.isprintable()):
+        raise ConfigError(f"{name!r} is not a valid job name. Use 1 to 64 printable ASCII characters.")
+    return name
+
+
+def derive_job_name(kind: str, name: str) -> str:
+    """Return a valid job name that is unique to ``name``, the name of a torchrun run or of a team."""
+    return _shorten_if_invalid(f"{kind} {name}", name)
+
+
+def qualify_job_name(name: str) -> str:
+    """Prefix ``name`` with the queued job's name, if any, so that no other job's processes can join.
+
+    The queued job's own name, which is the default for its processes, stays as it is.
+    """
+    queued_job = environment().get(QUEUED_JOB_VARIABLE)
+    if not queued_job or name == queued_job:
+        return name
+    qualified = f"{queued_job}/{name}"
+    return _shorten_if_invalid(qualified, qualified)
+
+
+def _shorten_if_invalid(name: str, identity: str) -> str:
+    """Return ``name`` if it is a valid job name, and otherwise its start and a digest of ``identity``."""
+    try:
+        return validate_job_name(name)
+    except ConfigError:  # too long, or not printable ASCII
+        printable = "".join(char for char in name if char.isascii() and char.isprintable())
+        return f"{printable[:40]} {hashlib.sha256(identity.encode(errors='surrogatepass')).hexdigest()[:16]}"
+
+
+ReplyT = TypeVar("ReplyT")
+
+
+class JobCalls:
+    """The job and store calls of a ``Client``. The callbacks run in whichever thread is reading the socket.
+
+    Attributes:
+        closed_jobs: The jobs that were closed while this process was in them, by name.
+        on_note: Called with status text for the user, such as which machines are still missing.
+        on_participant_left: Called when another participant leaves the round or fails.
+        on_heartbeat: Called with the heartbeat of a team member.
+        on_stop: Called on a team member with the name of the machine on which ``frogzmq stop`` runs. It is
+            called repeatedly until the member leaves.
+        on_member_left: Called when a member that ``stop_team`` has reached leaves its job or fails.
+        has_team: Whether a ``num_waiting`` call has found that the workers started by this process (a
+            launcher) train as a ``Team``. Once True, it stays True.
+    """
+
+    def __init__(self, client: PeerSession) -> None:
+        self._client = client
+        self._join_reply = PendingReply()
+        self._replies: dict[int, PendingReply] = {}
+        self._next_req = 1
+        self.closed_jobs: dict[str, JobCloseNotice] = {}
+        self._last_note_at = 0.0
+        self.on_note: Callable[[str], None] = lambda text: None
+        self.on_participant_left: Callable[[ParticipantGone], None] = lambda event: None
+        self.on_heartbeat: Callable[[HeartbeatReceived], None] = lambda heartbeat: None
+        self.on_stop: Callable[[str], None] = lambda requester_name: None
+        self.on_member_left: Callable[[MemberLeftNotice], None] = lambda notice: None
+        self.has_team = False
+        kinds = [kind for kind in local.KINDS if issubclass(kind, JobJson)]
+        self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._on_message)
+
+    # -------------------------------------------------------------------------- jobs
+    def join(self, request: JobJoin) -> JobFormed:
+        """Join a job and wait until its rendezvous round starts.
+
+        Raises:
+            DeadlineExceeded: No round started within ``request.timeout_s``. The message says what the job is
+                still waiting for.
+            GroupBroken: A participant has closed the job. ``closed_jobs`` has the details.
+            FrogError: The peer reported another problem.
+        """
+        self._client.check_usable()
+        if request.job in self.closed_jobs:
+            raise GroupBroken(self.closed_jobs[request.job].text)
+        connection = self._client.connection
+        reply = self._join_reply = PendingReply()
+        connection.send_json(request)
+        deadline = time.monotonic() + request.timeout_s + REPLY_GRACE_S
+        try:
+            while not connection.wait_for(reply, deadline):
+                # With `request.standby`, the participant may wait on standby beyond its timeout. Keep waiting
+                # for as long as the peer's status notes arrive.
+                deadline = self._last_note_at + STANDBY_NOTE_TIMEOUT_S
+                if connection.lost is not None or not request.standby or time.monotonic() >= deadline:
+                    raise connection.lost or DeadlineExceeded(
+                        f"This machine's peer stopped responding while joining job {request.job!r}."
+                    )
+            if reply.error is not None:
+                raise copy_error(reply.error)
+        except BaseException:
+            self.leave(False, "interrupted while waiting for the job to start")
+            raise
+        assert isinstance(reply.value, JobFormed)
+        return reply.value
+
+    def leave(self, clean: bool, reason: str) -> None:
+        """Leave the job. This uses ``say``, which unlike ``send_json`` does not raise if the peer is gone."""
+        self._client.say(JobLeave(clean=clean, reason=clip(reason)))
+
+    def close(self, job: str, reason: str) -> None:
+        """Close a job, so that none of its current participants starts another round.
+
+        Raises ``PeerUnreachable`` if the request cannot be sent.
+        """
+        self._client.connection.send_json(JobClose(job=job, reason=clip(reason)))
+
+    def num_waiting(self) -> int:
+        """Return how many participants are waiting to join this process's job."""
+        status = self._query(JobStatusRequest(req=self._allocate_req()), JobStatusReply)
+        self.has_team |= status.team
+        return status.waiting
+
+    def stop_team(self, job: str) -> TeamStopReply:
+        """Ask the members of a team to write a checkpoint and stop, and return the members that remain.
+
+        Delivery is not guaranteed, so repeat the call until they have left.
+        """
+        return self._query(TeamStopRequest(req=self._allocate_req(), job=job), TeamStopReply)
+
+    def _query(self, request: JobStatusRequest | TeamStopRequest, reply_type: type[ReplyT]) -> ReplyT:
+        req, reply = self._send(request)
+        try:
+            self._wait(reply, QUERY_TIMEOUT_S)
+        finally:
+            self._replies.pop(req, None)
+        assert isinstance(reply.value, reply_type)
+        return reply.value
+
+    # ------------------------------------------------------------------------- store
+    def store(self, round_id: str, call: KeyValueCall) -> KeyValueOutcome:
+        """Run one operation on a round's key-value store and return its outcome."""
+        return self.store_all(round_id, [call])[0]
+
+    def store_all(self, round_id: str, calls: Iterable[KeyValueCall]) -> list[KeyValueOutcome]:
+        """Run several store operations concurrently, with no ordering between them. Raise the first error."""
+        self._client.check_usable()
+        all_calls = list(calls)
+        outcomes = []
+        for start in range(0, len(all_calls), MAX_PENDING_CALLS // 2):
+            batch = all_calls[start : start + MAX_PENDING_CALLS // 2]
+            sent = [self._send_key_value_call(round_id, call) for call in batch]
+            try:
+                for call, (_, reply) in zip(batch, sent, strict=True):
+                    self._wait(reply, call.wait_s)
+                    assert isinstance(reply.value, KeyValueReply)
+                    outcomes.append(reply.value.outcome)
+                    if outcomes[-1].code:
+                        raise from_code(outcomes[-1].code, outcomes[-1].text)
+            finally:
+                for req, _ in sent:
+                    self._replies.pop(req, None)
+        return outcomes
+
+    def store_async(self, round_id: str, call: KeyValueCall) -> Callable[[], bytes | None]:
+        """Start a store operation without waiting, and return a function that polls for its value.
+
+        That function returns None until the reply has arrived.
+        """
+        _, reply = self._send_key_value_call(round_id, call)
+        return lambda: reply.value.outcome.value if isinstance(reply.value, KeyValueReply) else None
+
+    def _send_key_value_call(self, round_id: str, call: KeyValueCall) -> tuple[int, PendingReply]:
+        return self._send(KeyValueRequest(req=self._allocate_req(), round=round_id, call=call))
+
+    def _allocate_req(self) -> int:
+        with self._client.lock:
+            req = self._next_req
+            self._next_req = req % 0xFFFFFFFF + 1
+        return req
+
+    def _send(
+        self, message: JobStatusRequest | KeyValueRequest | TeamStopRequest
+    ) -> tuple[int, PendingReply]:
+        reply = self._replies[message.req] = PendingReply()
+        self._client.connection.send_json(message)
+        return message.req, reply
+
+    def _wait(self, reply: PendingReply, timeout_s: float) -> None:
+        timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
+        self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
+
+    # -------------------------------- message handlers (run in the thread that is reading the socket)
+    def _on_message(self, message: JobJson) -> None:
+        match message:
+            case JobFormed():
+                self._join_reply.resolve(message)
+            case JobFailed():
+                self._join_reply.resolve(error=from_code(message.code, message.text))
+            case JobCloseNotice():
+                self.closed_jobs[message.job] = message
+                self._join_reply.resolve(error=GroupBroken(message.text))
+            case JobNote():
+                self._last_note_at = time.monotonic()
+                self.on_note(message.text)
+            case ParticipantGone():
+                self.on_participant_left(message)
+            case HeartbeatReceived():
+                self.on_heartbeat(message)
+            case TeamStopNotice():
+                self.on_stop(message.requester)
+            case MemberLeftNotice():
+                self.on_member_left(message)
+            case JobStatusReply() | KeyValueReply() | TeamStopReply():
+                self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
+
+    def fail_pending(self, error: FrogError) -> None:
+        """Fail all pending calls, because the connection to the peer has ended."""
+        for reply in [self._join_reply, *list(self._replies.values())]:
+            reply.resolve(error=error)

@@ -1,0 +1,114 @@
+"""What a launcher tells its processes about their launch, and the journal in which they report back.
+
+Each process that a launcher starts has a journal, which its children share. A line is added whenever one of
+their training runs begins or ends. The local launcher and the worker read the journals.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.recipes import describe_changes
+from frogzmq.fabric.config import LAUNCH_VARIABLE, environment
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.runs import LoopState, RunChoice, TrainingReport
+
+_JOURNAL_NAME = "trainings-{}.jsonl"
+
+
+class LaunchInfo(BaseModel):
+    """The launch that a process belongs to. Without a launcher, most fields are empty."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True)
+
+    id: str = ""  #: The same after restarts and retries.
+    choice: RunChoice = RunChoice.DEFAULT
+    recipe: dict[str, str] = {}
+    command: str = ""  #: As in a ``CheckpointRecord``.
+    seed: int | None = None  #: As in a ``CheckpointRecord``.
+    directory: str = ""  #: The launcher's working directory.
+    journal: str = ""  #: The path of this process's journal.
+    number: int = 1  #: That of the training run that is about to begin. The process counts them.
+
+    @classmethod
+    def inherited(cls) -> LaunchInfo | None:
+        """Return what this process's launcher has passed, if there is one."""
+        text = environment().get(LAUNCH_VARIABLE)
+        try:
+            return cls.model_validate_json(text) if text else None
+        except ValidationError:
+            raise ConfigError(f"{LAUNCH_VARIABLE} is invalid. Only `frogzmq run` should set it.") from None
+
+    def includes(self, launch_id: str) -> bool:
+        """Return whether that ID is this launch's, or has the form ``ID+PART`` of one of its commands."""
+        return bool(self.id) and self.id in (launch_id, launch_id.partition("+")[0])
+
+    @property
+    def training_id(self) -> str:
+        """The name of this training run on all of the launch's machines, or an empty string."""
+        return f"{self.id}/{self.number}" if self.id else ""
+
+
+class JournalEntry(BaseModel):
+    """A line of a journal."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True)
+
+    report: TrainingReport
+    is_leader: bool = False  #: Whether this process led when the loop ended.
+    checkpoint: str = ""  #: The checkpoint's directory, if there is one.
+
+
+def journal_path(directory: Path, local_rank: int) -> Path:
+    return directory / _JOURNAL_NAME.format(local_rank)
+
+
+def append_to_journal(path: Path, entry: JournalEntry) -> None:
+    """Add a line. If the disk is full, the other machines' reports still name the leader."""
+    with suppress(OSError), path.open("ab") as file:
+        file.write(f"\n{entry.model_dump_json()}".encode())
+
+
+def read_journal(path: Path) -> list[JournalEntry]:
+    """Return the latest entry of each training run, in order."""
+    entries = {}
+    with suppress(OSError):
+        for line in path.read_bytes().split(b"\n")[1:]:
+            with suppress(ValidationError):  # it is incomplete
+                entry = JournalEntry.model_validate_json(line)
+                entries[entry.report.number] = entry
+    return list(entries.values())
+
+
+def read_journals(directory: Path) -> list[JournalEntry]:
+    return [entry for path in directory.glob(_JOURNAL_NAME.format("*")) for entry in read_journal(path)]
+
+
+def read_report(directory: Path) -> TrainingReport | None:
+    """Return the report of all the processes whose journals are in ``directory``."""
+    return combine_reports(entry.report for entry in read_journals(directory))
+
+
+def combine_reports(reports: Iterable[TrainingReport]) -> TrainingReport | None:
+    """Return the furthest report with the changes of them all, or None if there is none."""
+    ordered = sorted(reports, key=lambda report: (report.progress, report.step))
+    if not ordered:
+        return None
+    warned = [report for report in ordered if report.changed]
+    changed = list(dict.fromkeys(name for report in warned for name in report.changed))
+    has_trained = any(report.has_trained for report in warned or ordered)
+    changes = {"changed": changed[: limits.RECIPE_CHANGES], "has_trained": has_trained}
+    return ordered[-1].model_copy(update=changes)
+
+
+def last_warning(report: TrainingReport | None) -> str:
+    """Return what a launcher says at the end about a changed or complete run, or an empty string."""
+    if report is None:
+        return ""
+    was_complete = report.state is LoopState.ENDED and report.step > 0 and not report.has_trained
+    return describe_changes(report.changed, has_trained=not was_complete)

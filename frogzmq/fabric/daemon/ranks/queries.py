@@ -1,0 +1,49 @@
+"""Answers the typed queries that ranks send during rendezvous (``wire.messages.base.Query``)."""
+
+from __future__ import annotations
+
+from frogzmq.base.types import GroupId
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages.groups import GroupAnswer, GroupQuery
+from frogzmq.fabric.wire.messages.jobs import ParticipantState, RoundAnswer, RoundQuery
+from frogzmq.fabric.wire.messages.session import ProcessAnswer, ProcessQuery
+
+
+class QueryServer:
+    """Registers the query handlers with the rank server. Queries never change any state."""
+
+    def __init__(self, ranks: RankServer) -> None:
+        self._ranks = ranks
+        self._core = ranks.core
+        ranks.requests |= {
+            GroupQuery: self._group,
+            ProcessQuery: self._process,
+            RoundQuery: self._round,
+        }
+
+    def _group(self, conn: RankConnection, query: GroupQuery) -> None:
+        group = self._core.groups.get(GroupId(bytes.fromhex(query.gid)))
+        gone: set[int] = set()
+        error, lost_rank = "", None
+        if group is not None:
+            gone = {
+                *group.departed_ranks,
+                *(rank for host in group.failed_hosts for rank in group.hosts[host].ranks),
+            }
+            if (failure := group.first_failure) is not None:
+                error = limits.clip(failure.text, limits.EXPLAIN_CHARS)
+                lost_rank = failure.loss.rank if failure.loss else None
+        answer = GroupAnswer(req=query.req, gone=sorted(gone), error=error, lost_rank=lost_rank)
+        self._ranks.send_json(conn, answer)
+
+    def _process(self, conn: RankConnection, query: ProcessQuery) -> None:
+        groups = sum(len(other.members) for other in self._ranks.conns.values() if other.pid == query.pid)
+        self._ranks.send_json(conn, ProcessAnswer(req=query.req, groups=groups))
+
+    def _round(self, conn: RankConnection, query: RoundQuery) -> None:
+        jobs = self._core.jobs
+        round_ = jobs.rounds.get(query.round)
+        listed = jobs.directory.participants(round_.message.job) if round_ is not None else []
+        waiting = sum(participant.state == ParticipantState.WAITING for _, participant in listed)
+        self._ranks.send_json(conn, RoundAnswer(req=query.req, waiting=waiting))

@@ -1,0 +1,408 @@
+"""Decides what a launch ships, and checks it before any file is read or any other machine is contacted."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+from frogzmq.base.text import format_bytes
+from frogzmq.errors import ConfigError
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.listing import path_problem
+from frogzmq.fabric.store.scanning import Scan, Scope, inner_target, scan
+from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.launch import LocalEnvironment
+from frogzmq.fleet.local.scripts import names_command, require_python_script
+from frogzmq.fleet.remote import huggingface, project
+from frogzmq.fleet.remote.dependencies.checking import Needs, check_dependencies
+from frogzmq.fleet.remote.dependencies.commands import check_command, frameworks_for, own_modules
+from frogzmq.fleet.remote.dependencies.local_indexes import report_local_indexes
+from frogzmq.fleet.remote.launcher import preflight
+from frogzmq.fleet.remote.launcher.elasticity import find_elastic_api
+from frogzmq.fleet.remote.launcher.fixed_names import refuse_fixed_names
+from frogzmq.fleet.remote.launcher.paths import Shipped, is_within, overlap, relative_to
+from frogzmq.fleet.remote.launcher.preflight import Report
+from frogzmq.fleet.remote.launcher.sources import module_files
+from frogzmq.fleet.remote.names import join_names, quote
+
+MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
+
+
+class CommandLine(NamedTuple):
+    """The parts of a command line that concern files and variables, as the user typed them."""
+
+    script: str
+    arguments: Sequence[str] = ()
+    module: bool = False
+    shares: Sequence[str] = ()
+    output: str | None = None
+    env: Sequence[str] = ()
+
+
+class SweepOutputs(NamedTuple):
+    """The output directories of a sweep, which take the place of the command's."""
+
+    all: Sequence[str]
+    shipped: Sequence[str]  #: Those of the lines that are launched.
+
+
+class _Share(NamedTuple):
+    name: str
+    path: Path
+
+
+class SharedPath(NamedTuple):
+    """A file or directory that appears as ``name``, with its listing unless that is too large to keep."""
+
+    name: str
+    scope: Scope
+    size: int
+    listing: Scan | None
+
+
+@dataclass(frozen=True)
+class Contents:
+    """What a launch ships. Relative paths are POSIX paths in ``root``."""
+
+    root: Path
+    project: Scan  # with the output directory
+    links: dict[str, str]  # those of the project, and their targets
+    script: str
+    search_path: list[str]  # the directories from which the script may import
+    input_files: list[str]  # the project's files, except for the results of any job
+    shares: list[SharedPath]
+    models: list[SharedPath]
+    output: str
+    output_files: dict[str, list[str]]  # and links, in each output directory that exists and relative to it
+    env: dict[str, str]
+    ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
+    elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
+    local_environment: LocalEnvironment | None = None
+
+    @property
+    def largest_bytes(self) -> int:
+        """The size of the largest part, which a worker's store must be able to hold."""
+        return max([self.project.size, *(part.size for part in (*self.shares, *self.models))])
+
+
+class LocalContext(NamedTuple):
+    """What the checks need to know about this machine."""
+
+    root: Path  #: The working directory.
+    env: Mapping[str, str]
+    store: Store
+    has_received_results: Callable[[Path], bool]
+
+
+def check_contents(
+    request: CommandLine, here: LocalContext, report: Report, sweep: SweepOutputs | None = None
+) -> Contents:
+    """Return what to ship. ``report`` receives notes and warnings.
+
+    Raises:
+        ConfigError: The job could not run on a worker as it was requested.
+    """
+    root, env = here.root.resolve(), here.env
+    variables = read_variables(request, env)
+    output = "" if request.output is None else output_directory(root, request.output)
+    own_outputs = [output] if output else []
+    outputs = sweep or SweepOutputs(all=own_outputs, shipped=own_outputs)
+    texts = list(dict.fromkeys(request.shares))
+    if len(texts) > limits.SHARES:
+        raise ConfigError(f"--share can be given {limits.SHARES} times. Share a common directory instead.")
+    model_names = [text for text in texts if text.startswith(huggingface.PREFIX)]
+    named = _shares(root, [text for text in texts if text not in model_names], outputs.all, report)
+    shares = [share for share in named if not any(_includes(other, share) for other in named)]
+    excluded = [root / share.name for share in shares if root / share.name == share.path]
+    selection = project.select(root, [*excluded, *(root / path for path in outputs.all)], env)
+    _check_share_names(shares, [*selection.files, *selection.links])
+    shipped = Shipped(root, selection, dict(shares), outputs.all)
+    entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
+    report_local_indexes(root, wanted, env, variables, report)
+    lister = _Lister(here.store, outputs.shipped, {share.name for share in named}, report)
+    found, links, output_files = lister.project(shipped, selection)
+    search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
+    if local:
+        search_path += [path for editable in local.editables for path in editable.paths]
+    if not sweep:  # its command is checked before its lines are
+        preflight.check_options(request.arguments, report)
+    preflight.check_arguments(request.arguments, shipped, report)
+    preflight.check_variables(variables, env, shipped, report)
+    preflight.check_links(selection.skipped_links, report)
+    preflight.check_size(found, selection.files, report)
+    earlier_results = list(_earlier_results(root, selection, here.has_received_results))
+    preflight.check_earlier_results(earlier_results, report)
+    if sweep:
+        refuse_fixed_names(root, shipped, entry_points, search_path)
+    listed = [lister.share(share) for share in shares]
+    models = [huggingface.locate(name.removeprefix(huggingface.PREFIX), env, report) for name in model_names]
+    return Contents(
+        root=root,
+        project=found,
+        links=links,
+        script=script_file or request.script,
+        search_path=search_path,
+        input_files=[
+            path
+            for path in selection.files
+            if not any(is_within(path, results) for results in earlier_results)
+        ],
+        shares=listed,
+        models=[lister.model(model.name, model.root, model.files) for model in models],
+        output=output,
+        output_files=output_files,
+        env=variables,
+        ignored=preflight.describe_ignored(selection.ignored, shipped),
+        elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
+        local_environment=local,
+    )
+
+
+def read_variables(request: CommandLine, env: Mapping[str, str]) -> dict[str, str]:
+    variables = dict(_variable(text, env) for text in request.env)
+    for text in (request.script, *request.arguments, *variables.values()):
+        if any("\ud800" <= char <= "\udfff" for char in text):
+            raise ConfigError("An argument or an --env value is not valid UTF-8, so it cannot be sent.")
+    return variables
+
+
+class _Program(NamedTuple):
+    entry_points: list[str]  # the shipped files that start the job
+    script_file: str  # empty for a module or a command
+    needs: Needs
+
+
+def _check_program(request: CommandLine, shipped: Shipped, report: Report) -> _Program:
+    """Check the script, the module or the command, and its dependencies."""
+    if request.module:
+        return _Program(_entry_points(request, shipped), "", _check_requirements(shipped, None, report))
+    if not names_command(shipped.root, request.script):
+        [script] = _entry_points(request, shipped)
+        return _Program([script], script, _check_requirements(shipped, shipped.root / script, report))
+    needs = _check_requirements(shipped, None, report)
+    if frameworks := frameworks_for(request.script, needs.requirements):
+        local = needs.local_environment or LocalEnvironment()
+        needs = needs._replace(local_environment=local.model_copy(update={"frameworks": frameworks}))
+    else:
+        check_command(request.script, needs.requirements, report)
+    modules = own_modules(request.script, needs.requirements)
+    paths = [path for name, directory in modules for path in module_files(name, PurePosixPath(directory))]
+    return _Program([path for path in paths if path in shipped], "", needs)
+
+
+def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -> Needs:
+    root = shipped.root
+    needs = check_dependencies(root, script, shipped.covers, report)
+    for path in needs.requirements.local_paths():
+        if path != root and not shipped.covers(path.relative_to(root).as_posix()):
+            raise ConfigError(
+                f"The job's requirements need {path}, which is ignored and would not be shipped. Remove it "
+                f"from .gitignore, or add --share {quote(path.relative_to(root))}."
+            )
+    return needs
+
+
+def _earlier_results(
+    root: Path, selection: project.Selection, has_results: Callable[[Path], bool]
+) -> Iterable[str]:
+    for directory in selection.directories:
+        if has_results(root / directory) and any(is_within(file, directory) for file in selection.files):
+            yield directory
+
+
+class _Lister:
+    """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share."""
+
+    def __init__(self, store: Store, outputs: Sequence[str], named: set[str], report: Report) -> None:
+        self._store = store
+        self._outputs = outputs
+        self._named = named
+        self._report = report
+        self._kept_sources = 0
+
+    def _scan(self, scope: Scope) -> Scan:
+        return scan(scope, self._store.private_dirs, lambda text: self._report(f"warning: {text}"))
+
+    def project(
+        self, shipped: Shipped, selection: project.Selection
+    ) -> tuple[Scan, dict[str, str], dict[str, list[str]]]:
+        """Return the working directory's scan and links, and the files and links in each output directory."""
+        root, store = shipped.root, self._store
+        paths = [
+            path for path in selection.directories if not any(is_within(path, n) for n in shipped.shares)
+        ]
+        paths += selection.files
+        links, output_files = dict(selection.links), {}
+        for output in self._outputs:
+            if not (root / output).is_dir():
+                continue
+            results = self._results(output, os.path.realpath(root / output))
+            paths += [output, *(f"{output}/{source.entry.path}" for source in results.sources)]
+            links |= {f"{output}/{path}": target for path, target in results.links.items()}
+            names = [entry.path for entry, _, _ in results.sources if not entry.is_directory]
+            output_files[output] = [*names, *results.links]
+        found = self._scan(Scope(os.fspath(root), paths))
+        if found.size > store.max_bytes:
+            raise ConfigError(
+                f"The working directory has {format_bytes(found.size)}, but the limit of this machine's "
+                f"store is {format_bytes(store.max_bytes)}. The largest entries are "
+                f"{preflight.largest_entries(found)}. Add what the job does not need to .gitignore, or raise "
+                "the peer's `store_bytes` setting."
+            )
+        preflight.check_credentials(found, "", list(output_files), self._named, self._report)
+        return found, links, output_files
+
+    def _results(self, output: str, directory: str) -> Scan:
+        outer: list[str] = []
+
+        def excludes(path: str, entry: os.DirEntry[str]) -> bool:
+            if project.is_left_out(entry):
+                return True
+            is_outer = entry.is_symlink() and inner_target(directory, path) is None
+            if is_outer:
+                outer.append(f"{output}/{path}")
+            return is_outer
+
+        found = self._scan(Scope(directory, excludes=excludes, keeps_links=True))
+        if outer:
+            self._report(
+                "warning: These symbolic links are not shipped, because they are absolute or lead out of "
+                f"{output}: {join_names(sorted(outer))}."
+            )
+        return found
+
+    def share(self, share: _Share) -> SharedPath:
+        root = os.path.realpath(share.path)
+        scope = Scope(root, excludes=lambda _, entry: project.is_left_out(entry), keeps_links=True)
+        found = self._scan(scope)
+        preflight.check_credentials(found, share.name, (), self._named, self._report)
+        return self._shared(share.name, found)
+
+    def model(self, name: str, root: Path, files: list[str] | None) -> SharedPath:
+        return self._shared(name, self._scan(Scope(os.path.realpath(root), files)))
+
+    def _shared(self, name: str, found: Scan) -> SharedPath:
+        if self._kept_sources + len(found.sources) > MAX_KEPT_SOURCES:
+            return SharedPath(name, found.scope, found.size, None)
+        self._kept_sources += len(found.sources)
+        return SharedPath(name, found.scope, found.size, found)
+
+
+def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:
+    name, has_value, value = text.partition("=")
+    if not (name.isascii() and name.isidentifier() and len(name) <= limits.NAME_CHARS):
+        raise ConfigError(f"--env: {name!r} is not the name of a variable. Write NAME or NAME=VALUE.")
+    if not has_value and name not in env:
+        raise ConfigError(f"--env {name}: This variable is not set. Export it, or write --env {name}=VALUE.")
+    return name, value if has_value else env[name]
+
+
+def output_directory(root: Path, text: str) -> str:
+    """Return the value of --output as a POSIX path in ``root``, which has no links."""
+    output = relative_to(root, text)
+    if output is None or output == ".":
+        raise ConfigError(
+            f"--output {text}: Name a directory inside the working directory, such as --output results, and "
+            "let the script write to that relative path."
+        )
+    if problem := path_problem(output):
+        raise ConfigError(f"--output {text}: This directory cannot be used, because {problem}.")
+    existing = next(path for path in (root / output, *(root / output).parents) if os.path.lexists(path))
+    if not existing.is_dir():
+        raise ConfigError(f"--output {text}: {existing} is not a directory.")
+    if not os.access(existing, os.W_OK):
+        raise ConfigError(
+            f"--output {text}: The results could not be stored, because {existing} is read-only."
+        )
+    if any(map(project.is_never_shipped, output.split("/"))) or project.is_environment(root / output):
+        raise ConfigError(f"--output {text}: This directory is never shipped. Choose another one.")
+    return output
+
+
+def _shares(root: Path, texts: list[str], outputs: Sequence[str], report: Report) -> list[_Share]:
+    shares: dict[Path, _Share] = {}
+    for text in texts:
+        relative = relative_to(root, os.path.expanduser(text))
+        path = Path(os.path.normpath(root / (relative or os.path.expanduser(text))))
+        name = relative or path.name
+        if not path.is_file() and not path.is_dir():
+            may_be_model = text.count("/") == 1 and text[0].isalnum() and text[-1] != "/"
+            hint = f" For a Hugging Face model, write hf:{text}." if may_be_model else ""
+            raise ConfigError(f"--share {text}: There is no such file or directory.{hint}")
+        if root.is_relative_to(path.resolve()):
+            raise ConfigError(
+                f"--share {text}: This {'is' if path.resolve() == root else 'contains'} the working "
+                "directory, which is shipped anyway. Name the data directory itself."
+            )
+        if project.is_never_shipped(path.name) or project.is_environment(path):
+            raise ConfigError(
+                f"--share {text}: .git, .env files and virtual environments are never shipped. Pass "
+                "variables with --env NAME, and list dependencies in requirements.txt."
+            )
+        if problem := path_problem(name):
+            raise ConfigError(f"--share {text}: This path cannot be shared, because {problem}.")
+        if output := next((other for other in outputs if overlap(name, other)), ""):
+            raise ConfigError(
+                f"--share {text} overlaps --output {output}. The output directory is shipped anyway. Keep "
+                "the inputs and the results in separate directories."
+            )
+        if relative is None:
+            report(f"{text} is outside the working directory. The script finds it as ./{name}.")
+        shares[path] = _Share(name, path)
+    return list(shares.values())
+
+
+def _includes(outer: _Share, inner: _Share) -> bool:
+    if outer == inner or not is_within(inner.name, outer.name):
+        return False
+    return outer.path / inner.name.removeprefix(outer.name).lstrip("/") == inner.path
+
+
+def _check_share_names(shares: list[_Share], files: list[str]) -> None:
+    for index, share in enumerate(shares):
+        names = (*(other.name for other in shares[:index]), *files)
+        if other := next((name for name in names if overlap(name.lower(), share.name.lower())), ""):
+            raise ConfigError(
+                f"--share {share.path} would appear as ./{share.name}, but ./{other} is shipped too. Create "
+                "a symbolic link with another name in the working directory, and share that link."
+            )
+
+
+def _entry_points(request: CommandLine, shipped: Shipped) -> list[str]:
+    """Return the files that start the job. A module may have none, because it can be a dependency."""
+    root = shipped.root
+    if request.module:
+        if not all(part.isidentifier() for part in request.script.replace("-", "_").split(".")):
+            raise ConfigError(f"-m: {request.script!r} is not the name of a module.")
+        candidates = [
+            path
+            for directory in (".", "src")
+            for path in module_files(f"{request.script}.__main__", PurePosixPath(directory))
+        ]
+        paths = [path for path in candidates if (root / path).is_file()]
+    else:
+        script = relative_to(root, request.script)
+        if not (root / request.script).is_file():
+            raise ConfigError(
+                f"The script {request.script} does not exist, or is not a file. Name the script without "
+                "`python`, and separate machines with commas, as in `frogzmq run --on a,b train.py`."
+            )
+        if script is None:
+            raise ConfigError(
+                f"The script {request.script} is outside the working directory {root}, and only that "
+                "directory is shipped. Run the command in a directory that contains the script."
+            )
+        require_python_script(root / request.script, request.script)
+        paths = [script]
+    for path in paths:
+        if output := shipped.output_with(path):
+            raise ConfigError(f"--output {output} contains {path}. Choose a directory for results only.")
+        if not shipped.covers(path):
+            raise ConfigError(
+                f"{path} would not be shipped, because it is ignored by .gitignore, is in a virtual "
+                f"environment, or links to a file that is not shipped. Move it, or add --share {quote(path)}."
+            )
+    return paths

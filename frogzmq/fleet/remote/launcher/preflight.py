@@ -1,0 +1,245 @@
+"""Warns before a launch about what will differ on the workers, and about what should not be sent."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from frogzmq.base.text import format_bytes, list_some
+from frogzmq.fabric.store.scanning import Scan
+from frogzmq.fabric.wire.launch import JobSpec, WorkerStatus
+from frogzmq.fleet.remote.accelerators import selects_devices
+from frogzmq.fleet.remote.launcher.machines import Absence, Machine
+from frogzmq.fleet.remote.launcher.paths import Shipped, is_within, relative_to
+from frogzmq.fleet.remote.names import join_names, quote
+from frogzmq.fleet.remote.project import is_environment
+
+LARGE_PROJECT_BYTES = 100 << 20
+LARGE_PROJECT_FILES = 20_000
+MAX_IGNORED = 8  # that are named
+MAX_KEY_BYTES = 64 << 10
+
+MIN_SWEEP_DIRECTORIES = 3
+# Scripts often have their own --output, --env or --gpus.
+LAUNCH_OPTIONS = {
+    "--detach",
+    "--new",
+    "--share",
+    "--queue",
+    "--sweep",
+    "--rerun",
+    "--retries",
+    "--time-limit",
+    "--gpu-memory",
+}
+Report = Callable[[str], None]
+
+_CLUTTER = re.compile(  # of editors and development tools
+    r"\.(DS_Store|idea|vscode|ipynb_checkpoints|coverage|tox|nox|\w+_cache)|.+(\.(egg-info|py[co]|sw[op])|~)"
+)
+_CREDENTIAL_SUFFIXES = frozenset({"env", "key", "p12", "pem", "pfx", "ppk"})
+_CREDENTIALS = re.compile(
+    r"[._]netrc|\.(git-credentials|pypirc|npmrc|pgpass|envrc|s3cfg|boto)|id_(rsa|dsa|ecdsa|ed25519)(_sk)?"
+    r"|(kaggle|(application_default_)?credentials|client_secret.*|service[-_]account.*)\.json"
+    r"|rclone\.conf|secrets\.toml"
+)
+_CREDENTIAL_PATHS = (
+    "/.aws/credentials",
+    "/.docker/config.json",
+    "/.dvc/config.local",
+    "/.kube/config",
+    "/huggingface/stored_tokens",
+    "/huggingface/token",
+    "/.huggingface/token",
+)
+
+
+def check_options(arguments: Sequence[str], report: Report) -> None:
+    for option in sorted({argument.partition("=")[0] for argument in arguments} & LAUNCH_OPTIONS):
+        report(
+            f"warning: {option} follows the script, so it is passed to the script. If it is meant for "
+            "`frogzmq run`, put it before the script."
+        )
+
+
+def check_arguments(arguments: Sequence[str], shipped: Shipped, report: Report) -> None:
+    for value in dict.fromkeys(argument.partition("=")[2] or argument for argument in arguments):
+        if problem := _path_problem(value, shipped):
+            report(f"warning: The argument {value} {problem}")
+
+
+def check_variables(
+    named: Mapping[str, str], env: Mapping[str, str], shipped: Shipped, report: Report
+) -> None:
+    for name, value in named.items():  # only paths into the project are quoted, because values may be secret
+        for part in value.split(os.pathsep):
+            if os.path.isabs(part) and relative_to(shipped.root, part) is not None:
+                report(f"warning: In --env {name}, {part} {_path_problem(part, shipped)}")
+    entries = env.get("PYTHONPATH", "").split(os.pathsep)
+    inside = [path for entry in entries if entry and (path := relative_to(shipped.root, entry))]
+    if inside and "PYTHONPATH" not in named:
+        setting = quote(f"PYTHONPATH={os.pathsep.join(inside)}")
+        report(f"warning: PYTHONPATH is not sent. If the script's imports depend on it, add --env {setting}.")
+    if (shipped.root / ".env").is_file():
+        report(".env is never shipped. If the script reads it, pass its variables with --env NAME.")
+
+
+def check_processes(spec: JobSpec, answers: Mapping[Machine, WorkerStatus | Absence], report: Report) -> None:
+    """Say if a queued job runs as several processes, although the user has not given their number."""
+    if spec.nproc or spec.gpus == 1 or any(map(selects_devices, spec.env)):
+        return
+    counts = [
+        f"{spec.gpus or len(answer.devices)} on {machine.name}"
+        for machine, answer in answers.items()
+        if machine.peer in spec.workers and isinstance(answer, WorkerStatus)
+        if answer.devices and len(answer.devices) >= max(spec.gpus, 2)
+    ]
+    if counts:
+        subject = "Each line" if spec.sweep else "The job"
+        report(
+            f"{subject} runs as several processes, one per GPU: {join_names(counts)}. For one process with "
+            "one GPU, pass --gpus 1. For one process with all those GPUs, pass --nproc-per-node 1."
+        )
+
+
+def _path_problem(value: str, shipped: Shipped) -> str:
+    """Return the rest of a sentence about ``value``, if it is a path that a worker will not have."""
+    if not value or "\0" in value:
+        return ""
+    path = Path(os.path.normpath(shipped.root / value))
+    exists = os.path.isfile(path) or os.path.isdir(path)  # not a device such as /dev/null
+    if not exists and not os.path.isabs(value):
+        return ""
+    relative = relative_to(shipped.root, value)
+    if relative is None:
+        if not exists:
+            return ""
+        for name, shared in shipped.shares.items():
+            if path.is_relative_to(shared):
+                there = quote(str(PurePosixPath(name, *path.relative_to(shared).parts)))
+                return f"is a path on this machine. Pass {there} instead, unless workers have it."
+        advice = f"Add --share {quote(value)} and pass {quote(path.name)} instead"
+        return f"is a path on this machine. {advice}, unless workers have it."
+    if os.path.isabs(value) and (not exists or shipped.covers(relative)):
+        advice = f"Pass {quote(relative)} instead"
+        if not exists and not shipped.output_with(relative):
+            advice += f", and add --output {quote(relative)} if the script writes there"
+        return f"is a path on this machine, and the job runs elsewhere. {advice}."
+    if shipped.covers(relative):
+        return ""
+    name = quote(relative)
+    advice = f"If the script reads it, add --share {name}. If it writes there, add --output {name}."
+    if os.path.isabs(value):
+        advice += f" Pass {name} instead."
+    return f"names a path that is not shipped. {advice}"
+
+
+def describe_ignored(paths: Iterable[str], shipped: Shipped) -> str:
+    """Name the ignored paths, because a script may use one if it exists, and silently differ without it."""
+    candidates = (path for path in paths if not _CLUTTER.fullmatch(path.rpartition("/")[2]))
+    ordered = sorted(candidates, key=lambda path: path.count("/"))
+    names = [
+        f"{path}/" if (shipped.root / path).is_dir() else path
+        for path in ordered[:MAX_IGNORED]
+        if not is_environment(shipped.root / path)
+    ]
+    if not names:
+        return ""
+    listed = list_some([*names, *ordered[MAX_IGNORED:]], len(names))
+    return f"These ignored paths are not shipped: {listed}. Use --share for any that the script reads."
+
+
+def check_links(links: Iterable[str], report: Report) -> None:
+    if names := join_names(links):
+        report(
+            f"warning: These symbolic links are not shipped, because their targets are not: {names}. Use "
+            "--share for those that the script needs."
+        )
+
+
+def check_credentials(
+    found: Scan, share: str, outputs: Sequence[str], named: Container[str], report: Report
+) -> None:
+    """Check the working directory, or what is shared as ``share``. Skip the ``named`` paths."""
+    paths = [
+        entry.path
+        for entry, _, _ in found.sources
+        if entry.path and not entry.is_directory and _is_credential(found.scope.root, entry.path)
+        if posixpath.join(share, entry.path) not in named
+    ]
+    if not paths:
+        return
+    if share:
+        names = list_some([f"{share}/{path}" for path in paths])
+        remedy = f"move them out of {share}"
+    else:
+        names = list_some(paths)
+        remedy = "add them to .gitignore"
+        affected = [output for output in outputs if any(is_within(path, output) for path in paths)]
+        if affected:
+            remedy += f", or move them out of {list_some(affected)}"
+    report(
+        f"warning: These files usually hold credentials, and are about to be sent to the workers: {names}. "
+        f"To leave them out, {remedy}. If the job needs one, name it with --share, which silences this "
+        "warning."
+    )
+
+
+def _is_credential(root: str, path: str) -> bool:
+    name = path.rpartition("/")[2].lower()
+    stem, _, suffix = name.rpartition(".")
+    if stem and suffix in ("key", "pem"):
+        with suppress(OSError), open(os.path.join(root, path), "rb") as file:
+            text = file.read(MAX_KEY_BYTES)
+            return b"PRIVATE KEY" in text or b"-----BEGIN " not in text  # a certificate is public
+    if (stem and suffix in _CREDENTIAL_SUFFIXES) or _CREDENTIALS.fullmatch(name):
+        return True
+    full = f"{root}/{path}"
+    is_key = "/.ssh/" in full and not name.endswith((".pub", "hosts", "config"))
+    return is_key or full.endswith(_CREDENTIAL_PATHS)
+
+
+def check_earlier_results(directories: Iterable[str], report: Report) -> None:
+    """Warn about shipped results of other jobs. A sweep's directories get one warning for their parent."""
+    found = list(directories)
+    counts = Counter(map(posixpath.dirname, found))
+    parents = {parent for parent, count in counts.items() if parent and count >= MIN_SWEEP_DIRECTORIES}
+    for directory in [*sorted(parents), *(path for path in found if posixpath.dirname(path) not in parents)]:
+        report(
+            f"warning: {directory} has the results of "
+            f"{'other jobs' if directory in parents else 'another job'}, and is shipped with the working "
+            f"directory. To leave it out, add /{directory}/ to .gitignore. If the script reads it, add "
+            f"--share {quote(directory)}."
+        )
+
+
+def largest_entries(found: Scan, *, by_count: bool = False) -> str:
+    """Name the three largest files and directories at the top of a directory."""
+    amounts: Counter[str] = Counter()
+    for entry, _, _ in found.sources:
+        if not entry.is_directory:
+            amounts["".join(entry.path.partition("/")[:2])] += 1 if by_count else entry.size
+    return ", ".join(
+        f"{name} ({f'{amount:,} files' if by_count else format_bytes(amount)})"
+        for name, amount in amounts.most_common(3)
+        if amount > 1
+    )
+
+
+def check_size(project: Scan, files: Sequence[str], report: Report) -> None:
+    """Warn about a large project. ``files`` exclude the output directory, which is large for a reason."""
+    names = set(files)
+    own = Scan(project.scope, project.info, [item for item in project.sources if item.entry.path in names])
+    size = sum(source.entry.size for source in own.sources)
+    if size > LARGE_PROJECT_BYTES or len(files) > LARGE_PROJECT_FILES:
+        largest = largest_entries(own, by_count=size <= LARGE_PROJECT_BYTES) or "single files"
+        report(
+            f"warning: The working directory has {len(files):,} files with {format_bytes(size)}, which are "
+            f"copied for every launch. The largest entries are {largest}. Pass data with --share, which "
+            "avoids the copies, and add anything that the job does not need to .gitignore."
+        )

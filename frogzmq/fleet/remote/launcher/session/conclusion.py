@@ -1,0 +1,202 @@
+"""Follows jobs to their end, reports how they have ended, and fetches their files."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.fabric.wire.launch import JobState, Results
+from frogzmq.fleet.commands import EXIT_ERROR
+from frogzmq.fleet.remote.launcher.fetching import Fetch
+from frogzmq.fleet.remote.launcher.history import launch_id
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.listing import list_sweeps, require_same_protocol, silent_machines
+from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.missing_files import explain_failure, suggest_sync_output
+from frogzmq.fleet.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
+from frogzmq.fleet.remote.launcher.recording import Recorder
+from frogzmq.fleet.remote.launcher.session import summary
+from frogzmq.fleet.remote.launcher.session.session import Session
+from frogzmq.fleet.remote.launcher.sweeps import NUMBER
+
+
+class Destinations(NamedTuple):
+    """Where the user wants a job's files. By default, results go where they were launched from."""
+
+    results: Path | None = None
+    other_files: Path | None = None
+
+
+def follow(session: Session, destinations: Destinations) -> int:
+    """Show the jobs' output until they have ended, conclude them, and return the command's exit code."""
+    conclusion = Conclusion(session, destinations)
+    for jobs in session.polls(with_logs=True):
+        if session.is_done:
+            break
+        if session.watch.is_sweep:  # the lines that have ended do not wait for the others
+            conclusion.add([job for job in jobs if job.has_ended and session.supervisors[job.id].is_done])
+        remaining = [job for job in jobs if job.info.keeper and not job.has_ended]
+        is_running = any(job.statuses for job in remaining)
+        session.explain("" if is_running else summary.explain_delay(remaining))
+    return conclusion.finish(session.jobs)
+
+
+class Conclusion:
+    """Concludes each job of a session once. In a sweep's destinations, ``{n}`` is the line's number.
+
+    Args:
+        was_followed: Whether the command has waited for the jobs. Otherwise, it fetches only into given
+            destinations, and its exit code shows only whether that has worked.
+        with_logs: Whether the rest of the output is shown.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        destinations: Destinations,
+        *,
+        was_followed: bool = True,
+        with_logs: bool = True,
+    ) -> None:
+        self._session = session
+        self._cluster = session.cluster
+        self._display = session.display
+        self._me = session.cluster.calls.me.peer
+        self._destinations = destinations
+        self._was_followed = was_followed
+        self._with_logs = with_logs
+        self._recorder = Recorder(session.cluster, session.display.say)
+        self._concluded: set[str] = set()
+        self._incomplete: dict[str, Job] = {}  # the jobs whose files could not be fetched
+        self._has_listed_other_files = False
+
+    def add(self, jobs: list[Job]) -> None:
+        """Conclude those of the jobs that are new, and update the history."""
+        watch = self._session.watch
+        for job in jobs:
+            if job.id in self._concluded:
+                continue
+            self._concluded.add(job.id)
+            has_log = self._session.logs.show_all(job) if self._with_logs else True
+            if watch.is_sweep and job.info.sweep:
+                is_complete = self._conclude_line(job, job.info.sweep.line)
+            else:
+                is_complete = self._conclude_job(job) and (has_log or self._was_followed)
+            self._explain_missing_files(job)
+            self._incomplete.pop(job.job_id, None)  # an earlier attempt
+            if not is_complete:
+                self._incomplete[job.job_id] = job
+        if watch.launch:  # the history has not seen the machines that have gone offline since the launch
+            jobs = [replace(job, statuses=job.last_seen) for job in jobs]
+        self._recorder.record_all(watch.jobs if watch.is_sweep else jobs)
+
+    def finish(self, jobs: list[Job]) -> int:
+        """Conclude the remaining jobs, and return the command's exit code."""
+        session = self._session
+        if self._was_followed:
+            session.release()
+        with session.interrupts.released():
+            self.add(jobs)
+        outcomes = [session.outcome(job) for job in jobs]
+        if session.watch.is_sweep:
+            [sweep] = list_sweeps(session.watch.jobs)
+            is_own = sweep.info.launcher == self._me
+            self._display.say(*summary.summarize_sweep(sweep, is_own=is_own, was_followed=self._was_followed))
+            code = EXIT_ERROR if self._incomplete else sweep_exit_code(outcomes)
+        else:
+            code = outcomes[0].exit_code
+        for job in jobs:
+            for text in summary.closing_warnings(job, self._silent(job)):
+                self._display.say(text)
+        require_same_protocol("Some output or results may be missing.", jobs, self._incomplete.values())
+        if code and self._was_followed:
+            return code
+        return EXIT_ERROR if self._incomplete else 0
+
+    def _conclude_job(self, job: Job) -> bool:
+        say, name, ending = self._display.say, self._session.watch.name, self._session.outcome(job).ending
+        results, other_files = self._destinations
+        self._display.flush()
+        if self._was_followed:
+            say(*summary.summarize(f"Job {name}", job, ending))
+            if ending is Ending.UNKNOWN:
+                say(f"To follow it again, run `frogzmq logs -f {name}`.")
+        else:
+            say(*summary.describe_state(job))
+        is_wanted = results is not None or self._was_followed
+        is_complete = self._fetch_results(job, results) if is_wanted else True
+        if job.results is Results.UNFETCHED and not (is_wanted and job.statuses):
+            when = "" if job.statuses else " once its workers are back"
+            say(f"To fetch its results{when}, run `{summary.fetch_command(job, self._me)}`.")
+        elif is_complete and results is not None and not job.statuses:
+            say(f"No reachable worker has results of job {job.full_name}.")
+            is_complete = False
+        return Fetch(self._cluster, job, self._display).other_files(other_files) and is_complete
+
+    def _conclude_line(self, job: Job, number: int) -> bool:
+        """Conclude a sweep's line. Advice is left to the sweep's summary, or is given only once."""
+        if not job.has_ended:
+            return True
+        if job.last_seen or job.state is JobState.FAILED:
+            self._display.say(*summary.summarize(f"Line {number}", job, outcome_of(job).ending))
+        results, other_files = (_directory_for(path, number) if path else None for path in self._destinations)
+        is_wanted = results is not None or (self._was_followed and job.info.launcher == self._me)
+        is_complete = self._fetch_results(job, results) if is_wanted else True
+        has_other_files = any(status.other_files for status in job.statuses.values())
+        if has_other_files and (other_files or not self._has_listed_other_files):
+            self._has_listed_other_files = True
+            is_complete &= Fetch(self._cluster, job, self._display).other_files(other_files)
+        return is_complete
+
+    def _fetch_results(self, job: Job, directory: Path | None) -> bool:
+        """Return whether the results that are known to exist have been stored."""
+        is_stranded = any(status.results is Results.UNFETCHED for status in job.remembered.values())
+        if any(status.state.is_final for status in job.statuses.values()):
+            is_stored = Fetch(self._cluster, job, self._display).results(directory, self._silent(job))
+            return is_stored and not is_stranded
+        peers = {*job.workers, *job.info.keepers}
+        may_have_run = any(why.is_unreachable for machine, why in job.absent.items() if machine.peer in peers)
+        if not (job.last_seen or may_have_run) and self._session.outcome(job).ending is not Ending.UNKNOWN:
+            self._cluster.records.settle(job.job_id)  # it has never started
+        return not is_stranded and not self._report_loss(job, directory)
+
+    def _silent(self, job: Job) -> list[Machine]:
+        """Return the machines that may have results, but cannot send them now."""
+        machines = [machine for machine, status in job.remembered.items() if status.results.must_be_kept]
+        if self._session.watch.launch is None:  # others may have joined while this command was not watching
+            unreachable = [machine for machine, why in silent_machines(job).items() if why.is_unreachable]
+            machines += [machine for machine in unreachable if machine not in job.known]
+        return machines
+
+    def _report_loss(self, job: Job, directory: Path | None) -> bool:
+        """Report a finished job whose results are neither in their directory nor on a worker."""
+        launch = self._cluster.records.launch(job.job_id)
+        directory = directory or (Path(launch.directory) if launch else None)
+        if job.state is not JobState.FINISHED or not job.info.output or (directory and directory.exists()):
+            return False
+        subject = f"line {job.info.sweep.line}" if job.info.sweep else f"job {job.full_name}"
+        self._display.say(
+            f"The results of {subject} are not in {directory or job.info.output}, and no reachable worker "
+            "has them."
+        )
+        return True
+
+    def _explain_missing_files(self, job: Job) -> None:
+        """Say why a file was missing, if a job that this machine has launched failed for lack of it."""
+        failed = [machine for machine, status in job.known.items() if status.state is JobState.FAILED]
+        project = self._cluster.records.project(launch_id(job.info)) if failed else None
+        if project is not None:
+            sources = [self._session.logs.source(job, machine) for machine in failed]
+            output = "\n".join(map(self._display.recent_output, sources))
+            texts = explain_failure(project, output)
+            if job.has_fixed_ranks:
+                texts += suggest_sync_output(project, job.info.output, output)
+            for text in texts:
+                self._display.say(text)
+
+
+def _directory_for(pattern: Path, number: int) -> Path:
+    """Return a line's destination. Without ``{n}``, each line gets a subdirectory."""
+    text = str(pattern)
+    return Path(text.replace(NUMBER, str(number))) if NUMBER in text else pattern / str(number)

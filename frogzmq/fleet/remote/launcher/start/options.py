@@ -1,0 +1,66 @@
+"""The options of a launch, and the rules in which direct and queued jobs differ. This module does no I/O."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.fabric.config import as_range
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fleet.remote.launcher.contents import Contents
+from frogzmq.fleet.remote.launcher.placement import Demand
+from frogzmq.integrations.programs.hooks import Hooks
+
+ALL = "all"
+
+
+class LaunchOptions(NamedTuple):
+    """The options of ``frogzmq run --on`` that do not concern files. Empty values select the default."""
+
+    on: str
+    name: str = ""
+    nnodes: str | None = None
+    nproc: int = 0
+    timeout_s: float = 1800.0
+    detach: bool = False
+    runtime: Path | None = None
+    max_restarts: int | None = None
+    gpus: int = 0
+    queue: bool = False
+    sweep: str | None = None
+    rerun: str | None = None
+    hooks: Hooks | None = None
+    retries: int = 0
+    time_limit_s: float | None = None
+    gpu_memory_bytes: int | None = None
+    choice: RunChoice = RunChoice.DEFAULT
+    sync_output: bool = False
+
+    def demand(self, contents: Contents) -> Demand:
+        """Return the machines that the job needs. Without ``--nnodes``, a queued job gets one."""
+        size = (self.size or (1, 1)) if self.is_queued else self.size
+        is_elastic, is_named = self._is_elastic(contents), not self.is_all
+        return Demand(is_elastic, is_named, size, contents.largest_bytes, self.gpus, self.gpu_memory_bytes)
+
+    def _is_elastic(self, contents: Contents) -> bool:
+        if self.hooks is not None:
+            return self.hooks.mode == "team"
+        if self.nnodes is None:
+            return bool(contents.elastic_api)
+        # `--nnodes N` makes a direct job fixed. A queued team stays elastic, so that it survives a pause.
+        return ":" in self.nnodes or (self.is_queued and bool(contents.elastic_api))
+
+    def has_team(self, contents: Contents) -> bool:
+        return self.hooks.mode == "team" if self.hooks else bool(contents.elastic_api)
+
+    @property
+    def is_queued(self) -> bool:
+        return self.queue or self.sweep is not None
+
+    @property
+    def is_all(self) -> bool:
+        return ALL in (name.strip() for name in self.on.split(","))
+
+    @property
+    def size(self) -> tuple[int, int] | None:
+        return None if self.nnodes is None else as_range(self.nnodes, "--nnodes")

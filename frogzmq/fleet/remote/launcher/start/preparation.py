@@ -1,0 +1,237 @@
+"""The steps of a launch, which are the same whether its jobs start at once or are queued."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterable
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Protocol
+
+from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.store import StoreClient
+from frogzmq.fabric.config import environment, locate_runtime_dir, state_dir
+from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire.launch import JobSpec
+from frogzmq.fleet.commands import DEFAULT_MAX_RESTARTS
+from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
+from frogzmq.fleet.remote.launcher.connect import find_machines, open_cluster
+from frogzmq.fleet.remote.launcher.contents import (
+    CommandLine,
+    Contents,
+    LocalContext,
+    check_contents,
+    output_directory,
+)
+from frogzmq.fleet.remote.launcher.display import Display
+from frogzmq.fleet.remote.launcher.fetching import (
+    fetch_previous_results,
+    leave_deleted_results,
+    warn_about_unfetched,
+)
+from frogzmq.fleet.remote.launcher.listing import launch_name, list_jobs
+from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.provenance import describe_inputs, record_outputs
+from frogzmq.fleet.remote.launcher.recording import Recorder
+from frogzmq.fleet.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
+from frogzmq.fleet.remote.launcher.shipping import Shipment, add_contents
+from frogzmq.fleet.remote.launcher.start.direct import DirectStart
+from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
+from frogzmq.fleet.remote.launcher.start.queueing import QueuedStart, survey_for_queue
+from frogzmq.fleet.remote.launcher.start.sweep_plan import SweepPlan
+from frogzmq.fleet.remote.names import join_names
+from frogzmq.fleet.remote.sealing import seal_instruction
+from frogzmq.fleet.remote.worker.validation import check_spec
+
+
+class Start(Protocol):
+    """How jobs get to their workers. Creating one raises ``ConfigError`` if the workers cannot take them."""
+
+    answers: Answers
+
+    def assign(self, job_id: str) -> tuple[dict[str, object], list[Machine]]:
+        """Return the fields of the ``JobSpec`` that name machines, and the machines that will report it."""
+
+    def run(self, specs: list[JobSpec], size: int, display: Display) -> int:
+        """Send the jobs, follow them unless they are detached, and return the command's exit code."""
+
+
+def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) -> int:
+    """Check, ship and start a job or a sweep, and return the command's exit code."""
+    plan = None if options.sweep is None else SweepPlan(command, options)
+    records = Records(state_dir(locate_runtime_dir(explicit=options.runtime)[0]))
+    with Store.of_peer(options.runtime) as store, ExitStack() as stack:
+
+        @cache
+        def connect() -> Cluster:  # as late as possible, so that a mistake in the command starts no peer
+            needed = "all" if options.is_all else options.on
+            return stack.enter_context(open_cluster(options.runtime, persistent=True, needed=needed))
+
+        answers: Answers = {}
+        awaited_id = ""
+        if plan:
+            answers = survey_for_queue(connect(), _machines(connect(), options))
+            if not plan.prepare(connect(), answers, display):
+                return 0
+            command = plan.command
+        elif command.output is not None:  # the script may need the previous results to resume
+            root = Path.cwd().resolve()
+            output = output_directory(root, command.output)
+            if awaited := records.awaited(root / output):
+                if records.was_deleted(awaited.id, awaited.job):
+                    leave_deleted_results(records, awaited, output, display)
+                else:
+                    fetch_previous_results(connect(), awaited, output, display)
+                awaited_id = awaited.id
+
+        here = LocalContext(Path.cwd(), environment(), store, records.result_directories())
+        contents = check_contents(command, here, display.say, plan.outputs if plan else None)
+        draft = draft_spec(command, contents, options)
+        specs = plan.specs(draft) if plan else [draft]
+        cluster = connect()
+        _check_sizes(cluster, specs)
+        machines = _machines(cluster, options)
+        start: Start
+        if options.is_queued:
+            answers = answers or survey_for_queue(cluster, machines)
+            start = QueuedStart(cluster, machines, options, contents, answers, plan)
+        else:
+            start = DirectStart(cluster, machines, options, contents)
+
+        if not plan:  # a plan has dealt with the earlier jobs of its lines
+            warn_about_unfetched(cluster, start.answers, contents, awaited_id, display)
+            Recorder(cluster, display.say).record(list_jobs(start.answers))  # before this job displaces one
+        _warn(draft, contents, options, display)
+        shipment = add_contents(store, contents, stack, display.progress)
+        recipe = describe_inputs(contents, shipment, options.sweep)
+        specs = [spec.model_copy(update={"recipe": recipe}) for spec in specs]
+        record_outputs(records, contents, specs, display.say, has_team=options.has_team(contents))
+        specs = _complete(cluster, store, specs, shipment, contents, start)
+        if not options.has_team(contents):
+            _warn_about_separate_copies(specs[0], contents, display)
+        code = start.run(specs, shipment.size, display)
+        cluster.history.prune()
+        return code
+
+
+def _machines(cluster: Cluster, options: LaunchOptions) -> list[Machine]:
+    return cluster.machines if options.is_all else find_machines(cluster, options.on)
+
+
+def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions) -> JobSpec:
+    """Return the job without its content and machines, so that it can be checked early."""
+    demand = options.demand(contents)
+    min_nodes, max_nodes = demand.nnodes or (1, 1)
+    spec = JobSpec(
+        id=secrets.token_hex(16),
+        name=options.name or launch_name(Path(command.script).name),
+        created_at=time.time(),
+        project="0" * 64,
+        script=contents.script,
+        module=command.module,
+        arguments=list(command.arguments),
+        env=contents.env,
+        output=contents.output,
+        local_environment=contents.local_environment,
+        elastic=demand.is_elastic,
+        min_nodes=min_nodes,
+        max_nodes=max_nodes,
+        nproc=options.nproc,
+        max_restarts=DEFAULT_MAX_RESTARTS if options.max_restarts is None else options.max_restarts,
+        timeout_s=float(options.timeout_s),
+        workers=[],
+        gpus=options.gpus,
+        gpu_memory_bytes=options.gpu_memory_bytes,
+        retries=options.retries,
+        time_limit_s=options.time_limit_s,
+        keeps_log=True,
+        hooks=options.hooks.encode() if options.hooks else "",
+        choice=options.choice,
+        sync_output=options.sync_output,
+    )
+    check_spec(spec)
+    if options.sync_output:
+        _check_sync_output(command, spec, options.has_team(contents))
+    return spec
+
+
+def _check_sync_output(command: CommandLine, spec: JobSpec, has_team: bool) -> None:
+    if has_team or spec.elastic:
+        raise ConfigError(
+            "--sync-output needs a job of a fixed size without a team, such as DDP or FSDP. A team's members "
+            "get its state from each other, and need no shared disk. Leave out --sync-output."
+        )
+    if command.output is None:
+        raise ConfigError("--sync-output needs --output DIR, which is the directory that it synchronizes.")
+    if spec.retries:
+        raise ConfigError(
+            "--sync-output cannot be combined with --retries, because a retry's machines could start from "
+            "different checkpoints. Leave out --retries, and launch the job again if it fails."
+        )
+
+
+def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
+    for spec in specs:
+        try:
+            seal_instruction(cluster.keys, [], spec)
+        except ConfigError as error:
+            raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
+
+
+def _warn(spec: JobSpec, contents: Contents, options: LaunchOptions, display: Display) -> None:
+    if options.max_restarts and not spec.elastic:
+        display.say("warning: --max-restarts has no effect, because only elastic jobs restart members.")
+    if contents.ignored:
+        display.say(contents.ignored)
+
+
+def _warn_about_separate_copies(spec: JobSpec, contents: Contents, display: Display) -> None:
+    shipped = [output for output, paths in contents.output_files.items() if paths]
+    if shipped and spec.max_nodes > 1 and not spec.elastic and not spec.sync_output:
+        display.say(
+            f"warning: Each machine gets its own copy of the earlier results in {join_names(shipped)}. If a "
+            "rank reads what another machine saves there, it gets the earlier file, unless you add "
+            "--sync-output."
+        )
+
+
+def _complete(
+    cluster: Cluster, store: Store, specs: list[JobSpec], shipment: Shipment, contents: Contents, start: Start
+) -> list[JobSpec]:
+    """Have the peer serve the content, record the launch, and return the jobs with content and machines."""
+    with StoreClient(cluster.calls.directory) as client:
+        client.refresh()
+    content = {
+        "project": shipment.project.content,
+        "project_attributes": shipment.project.attributes,
+        "shares": shipment.shares,
+        "models": shipment.models,
+    }
+    first = specs[0].model_copy(update=content)
+    check_spec(first)
+    launch_id = (first.sweep or first).id
+    cluster.records.pin(store, launch_id, first.digests)
+    try:
+        machines, expected = start.assign(launch_id)
+    except ConfigError:
+        cluster.records.unpin(store, launch_id)
+        raise
+    specs = [spec.model_copy(update=content | machines) for spec in specs]
+    _record_launch(cluster.records, specs[0], contents, expected)
+    return specs
+
+
+def _record_launch(records: Records, spec: JobSpec, contents: Contents, expected: Iterable[Machine]) -> None:
+    """Remember where a job or a sweep came from, and that the ``expected`` machines will have results."""
+    apart = [share.name for share in contents.shares]
+    if contents.output:
+        apart.append(contents.output)
+    project = ProjectRecord(root=str(contents.root), search_path=contents.search_path, shipped_apart=apart)
+    project.sync_output = spec.sync_output
+    records.save_project((spec.sweep or spec).id, project)
+    if contents.output:
+        peers: list[str] = [machine.peer for machine in expected]
+        awaited = AwaitedRecord(id=spec.id, job=spec.full_name, workers=spec.workers, expected=peers)
+        records.save_awaited(contents.root / contents.output, awaited)
