@@ -43,16 +43,18 @@ integration: $(ECOSYSTEM)
 
 # These simulate a worker's decisions in virtual time. Its other tests cover its files and processes.
 WORKER_SIMULATIONS = %simulation.py %/test_health.py %/test_lifecycle.py %/test_placement.py %/test_retries.py
-PORTABLE_WORKER_TESTS = $(filter-out $(WORKER_SIMULATIONS),$(wildcard tests/remote/worker/test_*.py))
+PORTABLE_WORKER_TESTS = $(filter-out $(WORKER_SIMULATIONS),$(wildcard tests/fleet/remote/worker/test_*.py))
 # The tests of everything that differs between the implementations, from polling to a team that loses a member.
-PORTABLE_TESTS ?= tests/platform tests/keys tests/test_files.py tests/memory/test_arena.py \
-	tests/daemon/transport tests/daemon/monitoring/test_published.py tests/daemon/ranks/test_disconnects.py \
-	tests/daemon/ranks/test_server.py tests/daemon/process/test_killed_peer.py tests/daemon/process/test_restart.py \
-	tests/client/test_client.py tests/backend/collectives/test_bitwise_results.py tests/backend/collectives/test_p2p.py \
-	tests/cli/test_doctor.py tests/cli/test_run.py tests/team/test_real_processes.py \
-	tests/wire/test_published.py tests/daemon/process/test_finding_the_peer.py \
-	tests/store/test_disk.py tests/store/test_checkout.py $(PORTABLE_WORKER_TESTS) tests/remote/test_snapshots.py \
-	tests/streaming/test_files.py tests/streaming/test_stream.py tests/daemon/test_workers.py
+PORTABLE_TESTS ?= tests/base/platform tests/fabric/keys tests/base/test_files.py tests/fabric/memory/test_arena.py \
+	tests/fabric/daemon/transport tests/fabric/daemon/monitoring/test_published.py \
+	tests/fabric/daemon/ranks/test_disconnects.py tests/fabric/daemon/ranks/test_server.py \
+	tests/fabric/daemon/process/test_killed_peer.py tests/fabric/daemon/process/test_restart.py \
+	tests/fabric/client/test_client.py tests/backend/collectives/test_bitwise_results.py \
+	tests/backend/collectives/test_p2p.py tests/cli/test_doctor.py tests/fleet/local/test_run.py \
+	tests/team/test_real_processes.py tests/fabric/wire/test_published.py \
+	tests/fabric/daemon/process/test_finding_the_peer.py tests/fabric/store/test_disk.py \
+	tests/fabric/store/test_checkout.py $(PORTABLE_WORKER_TESTS) tests/fleet/remote/test_snapshots.py \
+	tests/streaming/test_files.py tests/streaming/test_stream.py tests/fabric/daemon/test_workers.py
 
 portable: $(STAMP)
 	@rm -f $(FLAKY)
@@ -90,8 +92,8 @@ exhaustive: $(ECOSYSTEM)
 	  $(addprefix --table=,$(TABLES)) $(ARGS)
 
 NEWEST = $(PLATFORMS_CACHE)/unpinned
-NEWEST_TESTS ?= tests/backend tests/ecosystem tests/examples tests/hooks tests/platforms tests/programs \
-	tests/streaming tests/team tests/torchsuite tests/test_frame_reads.py
+NEWEST_TESTS ?= tests/algorithms tests/backend tests/examples tests/integrations tests/streaming tests/team \
+	tests/project/test_torch_names.py tests/project/test_versions.py tests/tools/test_platforms.py
 
 # Tests the newest releases on PyPI that pyproject.toml allows. With CUDA's libraries, they take about 8 GB.
 newest: $(STAMP)

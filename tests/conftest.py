@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import forked, portable
-from support.fleet import Fleet
-from support.pool import Pool
+from support.peers.processes import Fleet
+from support.ranks.pool import Pool
+from support.running import forked, portable
 
-pytest_plugins = ["pytester", "support.retry", "support.tables", "support.tiers"]
+pytest_plugins = ["pytester", "support.running.retry", "support.running.tables", "support.running.tiers"]
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -51,6 +51,6 @@ jobs:
       - name: Run the portable tests whose fixtures do not need Linux
         run: >-
           python -m pytest --timeout-method=thread
-          tests/platform tests/keys tests/test_files.py tests/memory/test_arena.py
+          tests/base/platform tests/fabric/keys tests/base/test_files.py tests/fabric/memory/test_arena.py
       - name: Run collectives, DDP and a team
         run: python -m frogzmq doctor --device cpu

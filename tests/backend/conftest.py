@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support.fleet import Fleet
-from support.ranks import machine_dirs
+from support.peers.processes import Fleet
+from support.ranks.spawned import machine_dirs
 
 
 @pytest.fixture

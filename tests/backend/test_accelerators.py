@@ -15,10 +15,10 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support import device
-from support.fleet import Fleet
-from support.members import Members
-from support.waiting import DEADLINE_S
+from support.devices import device
+from support.peers.processes import Fleet
+from support.running.waiting import DEADLINE_S
+from support.team.members import Members
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
-from support.waiting import HOUR_S
+from support.ranks.pool import Pool
+from support.running.waiting import HOUR_S
 from torch._C._distributed_c10d import Backend, ProcessGroup, Work
 
 from frogzmq.backend.process_group import UNSUPPORTED_METHODS, FrogProcessGroup

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool, set_flag, wait_for_flags
+from support.ranks.pool import Pool, set_flag, wait_for_flags
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

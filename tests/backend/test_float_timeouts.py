@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.fleet import Fleet
-from support.pool import Pool
+from support.peers.processes import Fleet
+from support.ranks.pool import Pool
 
 import frogzmq
 from frogzmq.backend.rendezvous.store import FrogStore

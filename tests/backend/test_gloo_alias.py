@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.ranks.pool import Pool
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

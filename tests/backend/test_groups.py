@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.ranks.pool import Pool
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 PLACEMENTS = [[0, 0, 0, 0], [0, 1, 0, 1]]

@@ -13,8 +13,8 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
-from support.waiting import HOUR_S
+from support.ranks.pool import Pool
+from support.running.waiting import HOUR_S
 from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from support.ranks import ROOT, Ranks, run_ranks
+from support.ranks.spawned import ROOT, Ranks, run_ranks
 
 import frogzmq
 

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from support import device
-from support.members import Members
-from support.ranks import run_ranks
+from support.devices import device
+from support.ranks.spawned import run_ranks
+from support.team.members import Members
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 

@@ -12,8 +12,8 @@ from threading import Semaphore
 import pytest
 import torch
 import torch.distributed as dist
-from support.ranks import run_ranks
-from support.waiting import DEADLINE_S, HOUR_S, wait_until
+from support.ranks.spawned import run_ranks
+from support.running.waiting import DEADLINE_S, HOUR_S, wait_until
 
 import frogzmq
 from frogzmq.backend.work import FutureCompleter

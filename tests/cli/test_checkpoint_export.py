@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file
-from support.commands import frogzmq as command
-from support.fake_members import connected_peers
-from support.fleet import ROOT, Fleet, PeerProcess
-from support.members import SHORT_DISCOVERY
-from support.waiting import wait_until
+from support.cli.commands import frogzmq as command
+from support.peers.processes import ROOT, Fleet, PeerProcess
+from support.running.waiting import wait_until
+from support.team.fake_members import connected_peers
+from support.team.members import SHORT_DISCOVERY
 from torch import nn
 from typer.testing import CliRunner
 

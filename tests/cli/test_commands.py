@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.commands import frogzmq as run_in_process
-from support.peek_samples import full_snapshot
-from support.waiting import DEADLINE_S
+from support.cli.commands import frogzmq as run_in_process
+from support.cli.peek_samples import full_snapshot
+from support.running.waiting import DEADLINE_S
 
 import frogzmq
 from frogzmq.base.platform import PORTABLE, local_socket, polling

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.peek_samples import full_snapshot, parsed_snapshot
+from support.cli.peek_samples import full_snapshot, parsed_snapshot
 
 from frogzmq.base import files
 from frogzmq.cli.doctor import checks

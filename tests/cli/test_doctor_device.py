@@ -13,9 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from support import device, hardware
-from support.commands import frogzmq
-from support.fleet import ROOT
+from support.cli.commands import frogzmq
+from support.devices import device, hardware
+from support.peers.processes import ROOT
 
 from frogzmq.cli.doctor import device_report
 from frogzmq.errors import ConfigError
@@ -28,7 +28,7 @@ import os, sys, time
 
 def load():
     if "frogzmq.workbench.device_checks" in " ".join(sys.orig_argv):  # not in the peer
-        from support import device
+        from support.devices import device
         device.register(like_mps={like_mps})
         if "computation" in sys.orig_argv[-1]:
             return

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.commands import frogzmq
-from support.fleet import Fleet
+from support.cli.commands import frogzmq
+from support.peers.processes import Fleet
 
 from frogzmq.base.compat import tomllib
 from frogzmq.base.platform import NAME, wsl

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.peek_samples import parsed_snapshot
-from support.peernet import identity
+from support.cli.peek_samples import parsed_snapshot
+from support.simulation.peernet import identity
 
 from frogzmq.cli import pairing
 from frogzmq.fabric.client.machines import list_machines

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import zmq
-from support.commands import frogzmq
+from support.cli.commands import frogzmq
 
 from frogzmq.base.types import PeerId
 from frogzmq.cli.monitor.text import _shorten

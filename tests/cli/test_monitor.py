@@ -20,12 +20,12 @@ import numpy as np
 import pynvml
 import pytest
 from rich.console import Console
-from support.commands import frogzmq
-from support.fleet import Fleet, PeerProcess
-from support.light import LightJob, LightRank
-from support.pool import Pool
-from support.screens import Terminal, web_dashboard
-from support.waiting import wait_until
+from support.cli.commands import frogzmq
+from support.cli.screens import Terminal, web_dashboard
+from support.peers.processes import Fleet, PeerProcess
+from support.ranks.numpy_ranks import NumpyJob, NumpyRank
+from support.ranks.pool import Pool
+from support.running.waiting import wait_until
 
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
@@ -38,7 +38,7 @@ from frogzmq.fabric.wire.reports import LogEntry, MachineUpdate
 BETA = "[red]<b>"  # a machine name that looks like Rich and HTML markup
 
 
-def block_second_all_reduce(me: LightRank) -> None:
+def block_second_all_reduce(me: NumpyRank) -> None:
     group = me.join(timeout_s=100)
     me.all_reduce(group, np.zeros(10, np.float32)).wait()
     me.report("ready")
@@ -50,7 +50,7 @@ def block_second_all_reduce(me: LightRank) -> None:
 @pytest.fixture
 def blocked_job(tmp_path: Path) -> Iterator[tuple[list[PeerProcess], Any]]:
     """Yield two peers, and the rank on the second peer that blocks an all-reduce by not calling it."""
-    with Fleet(tmp_path) as fleet, LightJob(tmp_path) as job:
+    with Fleet(tmp_path) as fleet, NumpyJob(tmp_path) as job:
         peers = [fleet.start(name="alpha"), fleet.start(name=BETA)]
         ranks = job.start(block_second_all_reduce, 2, peers, processes=[1])
         ranks[1].expect("ready")

@@ -10,9 +10,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from support.fleet import ROOT
-from support.ports import free_port
-from support.waiting import wait_until
+from support.peers.processes import ROOT
+from support.running.ports import free_port
+from support.running.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

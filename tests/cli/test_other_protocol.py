@@ -7,11 +7,11 @@ from contextlib import closing
 from random import Random
 
 import pytest
-from support.launches import A, B, status
-from support.peek_samples import parsed_snapshot
-from support.peernet import identity
-from support.waiting import wait_until
-from support.workers import Cluster
+from support.cli.peek_samples import parsed_snapshot
+from support.running.waiting import wait_until
+from support.simulation.peernet import identity
+from support.workers.launches import A, B, status
+from support.workers.real_workers import Cluster
 
 from frogzmq.cli import pairing
 from frogzmq.cli.doctor import checks

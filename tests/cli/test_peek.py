@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.fleet import Fleet
-from support.light import LightJob, LightRank
-from support.waiting import wait_until
+from support.peers.processes import Fleet
+from support.ranks.numpy_ranks import NumpyJob, NumpyRank
+from support.running.waiting import wait_until
 
 from frogzmq.cli.monitor.peek import LiveSnapshot
 from frogzmq.fabric.client.peer_query import PeerQuery
@@ -38,13 +38,13 @@ def refresh_until(live: LiveSnapshot, condition: Callable[[dict[str, Any]], bool
 
 
 def test_idle_peer_is_not_polled_but_all_changes_are_shown(tmp_path: Path) -> None:
-    def rank(me: LightRank) -> None:
+    def rank(me: NumpyRank) -> None:
         group = me.join(timeout_s=30)
         me.all_reduce(group, np.zeros(1000, np.float32)).wait()
         me.pause()
         group.close()
 
-    with Fleet(tmp_path) as fleet, LightJob(tmp_path) as job:
+    with Fleet(tmp_path) as fleet, NumpyJob(tmp_path) as job:
         process = fleet.start()
         with CountingQuery(process.runtime_dir) as peer, closing(LiveSnapshot(peer)) as live:
             initial_uptime_s = live.state["uptime_s"]

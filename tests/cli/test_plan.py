@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.commands import frogzmq
+from support.cli.commands import frogzmq
 
 from frogzmq.cli.plan import HEADER_OVERHEAD, QUANTIZATION_RATIO, Link, estimate_costs, reported_links
 

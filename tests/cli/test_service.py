@@ -17,10 +17,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support import fake_systemd
-from support.fake_systemd import directives
-from support.fleet import ROOT
-from support.waiting import wait_until
+from support.installation import fake_systemd
+from support.installation.fake_systemd import directives
+from support.peers.processes import ROOT
+from support.running.waiting import wait_until
 from typer.testing import CliRunner
 
 from frogzmq.base.compat import module_command

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.peek_samples import complete_snapshot, parsed_snapshot
+from support.cli.peek_samples import complete_snapshot, parsed_snapshot
 
 from frogzmq.cli.doctor import checks
 from frogzmq.cli.monitor.fabric import FabricState

@@ -8,10 +8,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from support.commands import frogzmq
-from support.fake_members import FakeMember, connected_peers
-from support.fleet import Fleet, PeerProcess
-from support.waiting import wait_until
+from support.cli.commands import frogzmq
+from support.peers.processes import Fleet, PeerProcess
+from support.running.waiting import wait_until
+from support.team.fake_members import FakeMember, connected_peers
 
 pytestmark = pytest.mark.integration
 

@@ -11,10 +11,10 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from playwright.sync_api import expect
-from support.fleet import Fleet
-from support.screens import Terminal, browser_page, web_dashboard
-from support.waiting import wait_until
-from support.workers import Cluster
+from support.cli.screens import Terminal, browser_page, web_dashboard
+from support.peers.processes import Fleet
+from support.running.waiting import wait_until
+from support.workers.real_workers import Cluster
 
 from frogzmq.fabric.client.peer_query import PeerQuery
 from frogzmq.fabric.config import state_dir

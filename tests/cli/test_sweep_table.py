@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 from rich.cells import cell_len
-from support.launches import A, B, status
+from support.workers.launches import A, B, status
 
 from frogzmq.cli.jobs import tables
 from frogzmq.cli.jobs.comparison import print_sweep, sweep_csv

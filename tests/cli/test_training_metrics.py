@@ -18,12 +18,12 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
-from support.commands import frogzmq
-from support.fake_members import FakeMember, connected_peers
-from support.fleet import ROOT, Fleet
-from support.ports import free_port
-from support.screens import Terminal, browser_page, web_dashboard
-from support.waiting import wait_until
+from support.cli.commands import frogzmq
+from support.cli.screens import Terminal, browser_page, web_dashboard
+from support.peers.processes import ROOT, Fleet
+from support.running.ports import free_port
+from support.running.waiting import wait_until
+from support.team.fake_members import FakeMember, connected_peers
 
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.fabric.client.progress import TrainingProgress

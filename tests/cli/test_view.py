@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
-from support.peek_samples import full_snapshot
+from support.cli.peek_samples import full_snapshot
 
 from frogzmq.base.text import format_duration
 from frogzmq.cli.monitor import details

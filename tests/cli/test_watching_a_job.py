@@ -25,11 +25,11 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from playwright.sync_api import expect
-from support.commands import frogzmq
-from support.labs import lab_name
-from support.ports import free_port
-from support.screens import Terminal, browser_page, web_dashboard
-from support.waiting import wait_until
+from support.cli.commands import frogzmq
+from support.cli.screens import Terminal, browser_page, web_dashboard
+from support.networks.labs import lab_name
+from support.running.ports import free_port
+from support.running.waiting import wait_until
 
 from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason

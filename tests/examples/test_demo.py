@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from support.waiting import wait_until
+from support.running.waiting import wait_until
 
 from frogzmq.workbench.lab import sandbox
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.waiting import wait_until
-from support.workers import Cluster
+from support.running.waiting import wait_until
+from support.workers.real_workers import Cluster
 
 from frogzmq.team.data.orders import ShuffledOrder
 

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
-from support.fleet import ROOT
+from support.peers.processes import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

@@ -1,7 +1,7 @@
-"""A checkpoint of the small model in ``support.streamed``."""
+"""A checkpoint of the small model in ``support.frameworks.streamed``."""
 
 import pytest
-from support.streamed import save_checkpoint
+from support.frameworks.streamed import save_checkpoint
 
 
 @pytest.fixture

@@ -4,9 +4,16 @@ from functools import partial
 
 import pytest
 import torch
-from support import device
-from support.members import Members
-from support.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_input, make_model
+from support.devices import device
+from support.frameworks.streamed import (
+    BLOCK_BYTES,
+    BLOCKS,
+    backward_pass,
+    load_streamed,
+    make_input,
+    make_model,
+)
+from support.team.members import Members
 
 from frogzmq.streaming.placement import Tier
 from frogzmq.streaming.tensor import StreamedTensor, streams_of

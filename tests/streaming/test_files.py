@@ -7,8 +7,8 @@ import sys
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from support.faulty_disk import FaultyDisk
-from support.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_model
+from support.frameworks.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_model
+from support.storage.faulty_disk import FaultyDisk
 
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError, IntegrityError, StoreFull

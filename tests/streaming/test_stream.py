@@ -12,8 +12,15 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from support.streamed import BLOCK_BYTES, BLOCKS, backward_pass, load_streamed, make_input, make_model
-from support.waiting import wait_until
+from support.frameworks.streamed import (
+    BLOCK_BYTES,
+    BLOCKS,
+    backward_pass,
+    load_streamed,
+    make_input,
+    make_model,
+)
+from support.running.waiting import wait_until
 
 from frogzmq.base.platform import files
 from frogzmq.errors import DeadlineExceeded
@@ -143,7 +150,7 @@ def test_read_that_never_ends_raises_an_error(path, monkeypatch):
 STUCK_DISK = """
 import sys, threading, torch
 from pathlib import Path
-from support.streamed import load_streamed, make_input
+from support.frameworks.streamed import load_streamed, make_input
 from frogzmq.base.platform import files
 from frogzmq.streaming import background, stream
 

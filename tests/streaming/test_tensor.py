@@ -7,7 +7,7 @@ import re
 import pytest
 import safetensors.torch
 import torch
-from support.streamed import WIDTH, backward_pass, load_streamed, make_input, make_model
+from support.frameworks.streamed import WIDTH, backward_pass, load_streamed, make_input, make_model
 from torch import nn
 
 from frogzmq.backend.tensors.digests import tensor_digest

@@ -9,12 +9,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support import teams
-from support.fleet import Fleet, PeerProcess
-from support.members import Members
-from support.memory_session import TIMEOUTS, MemoryNetwork, MemorySession
-from support.scripted import ScriptedTeam, scripted_team
-from support.stalls import stall_members
+from support.peers.processes import Fleet, PeerProcess
+from support.team import teams
+from support.team.members import Members
+from support.team.memory_session import TIMEOUTS, MemoryNetwork, MemorySession
+from support.team.scripted import ScriptedTeam, scripted_team
+from support.team.stalls import stall_members
 
 from frogzmq.team.context import TeamContext, use_context
 from frogzmq.team.data import inspection

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import (
+from support.team.loops import (
     BATCH,
     ROWS,
     SAMPLES,
@@ -16,7 +16,7 @@ from support.loops import (
     global_batches,
     steps_of,
 )
-from support.members import crash
+from support.team.members import crash
 
 POISON = 12  # the first sample of a step, so that only rank 0 prefetches it, whatever the shares
 REPORT = f"Sample {POISON} has twice failed to load"

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import (
+from support.team.loops import (
     BATCH,
     EXCHANGES,
     ROWS,
@@ -19,7 +19,7 @@ from support.loops import (
     global_batches,
     steps_of,
 )
-from support.members import crash
+from support.team.members import crash
 from torch.utils.data import WeightedRandomSampler
 
 

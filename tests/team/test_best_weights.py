@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.members import note
+from support.team.members import note
 from torch import nn
 
 import frogzmq

@@ -7,7 +7,7 @@ from itertools import cycle
 
 import pytest
 import torch
-from support import teams
+from support.team import teams
 from torch import nn
 
 from frogzmq.backend.tensors.conversion import as_bytes

@@ -19,7 +19,7 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from support.waiting import wait_until
+from support.running.waiting import wait_until
 from torch.utils import data
 
 from frogzmq.base.platform import processes

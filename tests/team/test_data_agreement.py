@@ -10,7 +10,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from support.members import note
+from support.team.members import note
 
 from frogzmq import Team
 from frogzmq.fabric.wire.team import Setup

@@ -11,9 +11,9 @@ from functools import partial
 
 import pytest
 import torch
-from support.commands import frogzmq
-from support.fleet import Fleet
-from support.loops import BATCH, ROWS, Trainer, check_finished
+from support.cli.commands import frogzmq
+from support.peers.processes import Fleet
+from support.team.loops import BATCH, ROWS, Trainer, check_finished
 
 
 def run_out_of_memory():

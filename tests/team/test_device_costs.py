@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 import torch
-from support import device
+from support.devices import device
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

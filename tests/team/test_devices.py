@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 import torch
-from support import device
-from support.members import Members, note, wait_for_members
-from support.waiting import wait_until
+from support.devices import device
+from support.running.waiting import wait_until
+from support.team.members import Members, note, wait_for_members
 from torch import nn
 
 from frogzmq import Checkpoint, Team

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from support.loops import ROWS, SAMPLES, Learner, single_process_state
-from support.members import crash, note
-from support.scripted import current_member
+from support.team.loops import ROWS, SAMPLES, Learner, single_process_state
+from support.team.members import crash, note
+from support.team.scripted import current_member
 
 import frogzmq
 from frogzmq.algorithms.all_reduce import QuantizedAllReduce

@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import BATCH, ROWS, SAMPLES, STEPS_PER_EPOCH, Learner, single_process_state
-from support.members import note
+from support.team.loops import BATCH, ROWS, SAMPLES, STEPS_PER_EPOCH, Learner, single_process_state
+from support.team.members import note
 
 import frogzmq
 from frogzmq.diloco import DiLoCo

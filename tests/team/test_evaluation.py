@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import (
+from support.team.loops import (
     BATCH,
     GRADIENT_EXCHANGES,
     ROWS,
@@ -14,8 +14,8 @@ from support.loops import (
     Trainer,
     check_finished,
 )
-from support.members import crash, note
-from support.scripted import hold
+from support.team.members import crash, note
+from support.team.scripted import hold
 from torch.utils.data import default_collate
 
 import frogzmq

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import (
+from support.team.loops import (
     BATCH,
     ROWS,
     Trainer,
@@ -15,8 +15,8 @@ from support.loops import (
     global_batches,
     steps_of,
 )
-from support.members import note
-from support.scripted import hold
+from support.team.members import note
+from support.team.scripted import hold
 
 import frogzmq
 from frogzmq.team.gradients.view import ViewSteps

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from support.scripted import ScriptedTeam
-from support.teams import make_exchange
+from support.team.scripted import ScriptedTeam
+from support.team.teams import make_exchange
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 

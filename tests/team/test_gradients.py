@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import torch
-from support.members import crash, note
-from support.scripted import ScriptedMember, ScriptedTeam
-from support.teams import make_exchange
+from support.team.members import crash, note
+from support.team.scripted import ScriptedMember, ScriptedTeam
+from support.team.teams import make_exchange
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 

@@ -13,10 +13,10 @@ from unittest import mock
 
 import pytest
 import torch.distributed as dist
-from support.loops import BATCH, ROWS, Trainer, check_finished, global_batches
-from support.memory_session import MemorySession
-from support.peek_samples import complete_snapshot
-from support.waiting import HOUR_S
+from support.cli.peek_samples import complete_snapshot
+from support.running.waiting import HOUR_S
+from support.team.loops import BATCH, ROWS, Trainer, check_finished, global_batches
+from support.team.memory_session import MemorySession
 
 from frogzmq.base.platform import processes
 from frogzmq.fabric.keys.invitations import read_invitation

@@ -6,7 +6,7 @@ import logging
 from functools import partial
 
 import pytest
-from support.loops import BATCH, ROWS, Trainer, check_finished
+from support.team.loops import BATCH, ROWS, Trainer, check_finished
 
 ROUTINE = ["Loaded the checkpoint for step 1", "joined at step", "This member trains on"]
 

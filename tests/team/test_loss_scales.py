@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 import torch
-from support.members import note
-from support.teams import make_exchange
+from support.team.members import note
+from support.team.teams import make_exchange
 from torch import nn
 
 from frogzmq import Team

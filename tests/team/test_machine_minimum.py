@@ -7,10 +7,10 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from support.commands import frogzmq
-from support.fake_members import connected_peers
-from support.fleet import Fleet
-from support.loops import (
+from support.cli.commands import frogzmq
+from support.peers.processes import Fleet
+from support.team.fake_members import connected_peers
+from support.team.loops import (
     BATCH,
     ROWS,
     Trainer,
@@ -18,8 +18,8 @@ from support.loops import (
     check_finished,
     global_batches,
 )
-from support.members import Members, crash, note
-from support.scripted import hold
+from support.team.members import Members, crash, note
+from support.team.scripted import hold
 from torch.utils.data import default_collate
 
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE

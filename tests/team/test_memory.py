@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 import torch
-from support.members import Members
-from support.waiting import wait_until
+from support.running.waiting import wait_until
+from support.team.members import Members
 from torch import nn
 
 import frogzmq

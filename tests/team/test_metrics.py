@@ -9,8 +9,9 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from support import commands
-from support.loops import (
+from support.cli import commands
+from support.cli.screens import web_dashboard
+from support.team.loops import (
     BATCH,
     FOREVER,
     GRADIENT_EXCHANGES,
@@ -19,8 +20,7 @@ from support.loops import (
     Trainer,
     check_finished,
 )
-from support.members import note
-from support.screens import web_dashboard
+from support.team.members import note
 from torch.utils.data import default_collate
 
 import frogzmq

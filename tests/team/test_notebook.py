@@ -11,8 +11,9 @@ from functools import partial
 import pytest
 from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
-from support.fleet import ROOT
-from support.loops import (
+from support.peers.processes import ROOT
+from support.running.waiting import DEADLINE_S
+from support.team.loops import (
     BATCH,
     FOREVER,
     ROWS,
@@ -21,7 +22,6 @@ from support.loops import (
     single_process_state,
     steps_of,
 )
-from support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -30,10 +30,10 @@ import time
 import json
 import frogzmq
 from frogzmq.team.context import use_context
-from support.loops import *
-from support.members import SHORT_DISCOVERY
+from support.team.loops import *
+from support.team.members import SHORT_DISCOVERY
 from tqdm import tqdm
-from support.waiting import wait_until
+from support.running.waiting import wait_until
 """
 NEW_MODEL = "trainer = Trainer({exchange!r}, job='train.py', checkpoint={checkpoint!r}); team = trainer.team"
 NEW_TEAM = """

@@ -4,7 +4,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from support.loops import BATCH, ROWS, Trainer
+from support.team.loops import BATCH, ROWS, Trainer
 
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE
 from frogzmq.team.leaders import OtherLeader

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from support.loops import ROWS, Trainer, check_finished, single_process_state
-from support.members import note
-from support.scripted import hold
+from support.team.loops import ROWS, Trainer, check_finished, single_process_state
+from support.team.members import note
+from support.team.scripted import hold
 
 pytestmark = pytest.mark.torch
 

@@ -11,7 +11,7 @@ from multiprocessing.connection import wait
 import numpy as np
 import pytest
 import torch
-from support.members import DEADLINE_S
+from support.team.members import DEADLINE_S
 from torch.utils.data import get_worker_info
 
 from frogzmq.team.data import indexed, sandbox

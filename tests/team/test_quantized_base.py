@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.members import note
-from support.scripted import ScriptedTeam
-from support.teams import make_exchange
+from support.team.members import note
+from support.team.scripted import ScriptedTeam
+from support.team.teams import make_exchange
 from torch import nn
 
 from frogzmq import Checkpoint, ConfigError, Team

@@ -8,9 +8,9 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from support.memory_session import MemorySession
-from support.scripted import ScriptedTeam
-from support.teams import Script, check_training, loss_of, single_process_result, steps_of, train
+from support.team.memory_session import MemorySession
+from support.team.scripted import ScriptedTeam
+from support.team.teams import Script, check_training, loss_of, single_process_result, steps_of, train
 
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce
 from frogzmq.workbench.lab.emulator import Emulator

@@ -6,7 +6,7 @@ import re
 from contextlib import closing
 
 import pytest
-from support.hooked import Launch
+from support.frameworks.hooked import Launch
 
 pytestmark = pytest.mark.integration
 

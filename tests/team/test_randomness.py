@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from support.members import Members, note
-from support.scripted import ScriptedTeam
-from support.teams import EXCHANGES, make_exchange
+from support.team.members import Members, note
+from support.team.scripted import ScriptedTeam
+from support.team.teams import EXCHANGES, make_exchange
 from torch import nn
 
 from frogzmq import Team

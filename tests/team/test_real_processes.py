@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.fleet import PeerProcess
-from support.members import Members
-from support.teams import Script, check_diloco_training, check_training, start_processes, steps_of
+from support.peers.processes import PeerProcess
+from support.team.members import Members
+from support.team.teams import Script, check_diloco_training, check_training, start_processes, steps_of
 
 import frogzmq
 from frogzmq.cli.monitor.details import Lenient, _jobs

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from support import commands
-from support.members import Members, note
-from support.scripted import ScriptedTeam
-from support.teams import EXCHANGES, make_exchange, steps_of
-from support.waiting import wait_until
+from support.cli import commands
+from support.running.waiting import wait_until
+from support.team.members import Members, note
+from support.team.scripted import ScriptedTeam
+from support.team.teams import EXCHANGES, make_exchange, steps_of
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from support.waiting import DEADLINE_S, wait_until
+from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq.fabric.store.checkpoints import PREVIOUS_SUFFIX
 from frogzmq.team.state.checkpoint.resume import read_saved_run

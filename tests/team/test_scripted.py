@@ -1,7 +1,7 @@
 """The scripted team does not let a broken test pass."""
 
 import pytest
-from support.scripted import scripted_team
+from support.team.scripted import scripted_team
 
 
 def misspell():

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 
 import pytest
-from support.fakepeer import FakePeer, join_request
-from support.ranks import machine_dirs
-from support.waiting import HOUR_S
+from support.peers.fakepeer import FakePeer, join_request
+from support.ranks.spawned import machine_dirs
+from support.running.waiting import HOUR_S
 
 from frogzmq.errors import FrogError
 from frogzmq.fabric.wire.messages.jobs import JobJoin

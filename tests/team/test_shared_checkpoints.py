@@ -10,8 +10,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 import torch
-from support.faulty_disk import FaultyDisk, crashes
-from support.hosts import on_host
+from support.storage.faulty_disk import FaultyDisk, crashes
+from support.storage.hosts import on_host
 
 from frogzmq import Checkpoint
 from frogzmq.base.platform import files

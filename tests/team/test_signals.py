@@ -8,7 +8,7 @@ import time
 from functools import partial
 
 import pytest
-from support.loops import (
+from support.team.loops import (
     BATCH,
     EXCHANGES,
     FOREVER,
@@ -22,7 +22,7 @@ from support.loops import (
     single_process_state,
     steps_of,
 )
-from support.members import note
+from support.team.members import note
 from torch.utils.data import default_collate
 
 import frogzmq

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.loops import (
+from support.team.loops import (
     BATCH,
     GRADIENT_EXCHANGES,
     ROWS,
@@ -20,8 +20,8 @@ from support.loops import (
     global_batches,
     steps_of,
 )
-from support.members import note
-from support.scripted import hold
+from support.team.members import note
+from support.team.scripted import hold
 
 import frogzmq
 

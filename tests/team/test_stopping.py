@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from support.commands import frogzmq
-from support.loops import (
+from support.cli.commands import frogzmq
+from support.team.loops import (
     BATCH,
     EXCHANGES,
     FOREVER,

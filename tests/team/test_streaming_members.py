@@ -7,9 +7,16 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from support.loops import ROWS, Step, Trainer, check_equals_single_process, check_finished, global_batches
-from support.members import note
-from support.scripted import current_member
+from support.team.loops import (
+    ROWS,
+    Step,
+    Trainer,
+    check_equals_single_process,
+    check_finished,
+    global_batches,
+)
+from support.team.members import note
+from support.team.scripted import current_member
 
 from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.wire.team import StepReport, StreamingPace

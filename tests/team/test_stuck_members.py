@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from support.loops import (
+from support.team.loops import (
     BATCH,
     EXCHANGES,
     ROWS,
@@ -16,7 +16,7 @@ from support.loops import (
     global_batches,
     steps_of,
 )
-from support.scripted import hold
+from support.team.scripted import hold
 from torch.utils.data import IterableDataset
 
 pytestmark = pytest.mark.integration

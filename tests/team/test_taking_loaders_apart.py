@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from support.loops import ROWS, Stream
+from support.team.loops import ROWS, Stream
 from torch.utils.data import DataLoader
 
 from frogzmq import ConfigError

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from support.peernet import identity
+from support.simulation.peernet import identity
 
 from frogzmq import diloco
 from frogzmq.algorithms.diloco.settings import OuterSettings

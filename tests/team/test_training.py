@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch.distributed.checkpoint as dcp
-from support.scripted import ScriptedMember, ScriptedTeam
-from support.teams import (
+from support.team.scripted import ScriptedMember, ScriptedTeam
+from support.team.teams import (
     Learner,
     Script,
     check_diloco_training,

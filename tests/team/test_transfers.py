@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 import torch
-from support.fake_members import connected_peers
-from support.fleet import Fleet, PeerProcess
-from support.members import Member, Members, note
-from support.teams import ENDLESS, stop_once_joined
+from support.peers.processes import Fleet, PeerProcess
+from support.team.fake_members import connected_peers
+from support.team.members import Member, Members, note
+from support.team.teams import ENDLESS, stop_once_joined
 from torch import nn
 
 import frogzmq

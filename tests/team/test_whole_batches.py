@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import pytest
 import torch
-from support.loops import ROWS, SAMPLES, Learner, Stream, Trainer, check_finished
-from support.members import note
-from support.scripted import hold
+from support.team.loops import ROWS, SAMPLES, Learner, Stream, Trainer, check_finished
+from support.team.members import note
+from support.team.scripted import hold
 from torch import nn
 from torch.utils.data import BatchSampler, RandomSampler, TensorDataset, default_collate
 

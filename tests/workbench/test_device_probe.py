@@ -4,7 +4,7 @@ import os
 import sys
 
 import pytest
-from support import hardware
+from support.devices import hardware
 
 from frogzmq.workbench.device_checks.probe import probe_devices
 

@@ -32,7 +32,7 @@ from pydantic.fields import FieldInfo
 from frogzmq.fabric.wire import messages
 
 ROOT = Path(__file__).resolve().parents[2]
-RECORD = ROOT / "tests" / "wire" / "record.txt"
+RECORD = ROOT / "tests" / "fabric" / "wire" / "record.txt"
 
 # The patterns in these tables match module names, without the leading "frogzmq.".
 
@@ -79,7 +79,7 @@ Processes with the old and the new format cannot work together. Either undo the 
 1. Raise PROTOCOL in frogzmq/fabric/wire/messages/__init__.py, and its copy in frogzmq/wire/messages/.
 2. Run wirerecord.py, wirevectors.py and wiredoc.py in tools/generate/ with python.
 3. Add the new protocol to CHANGELOG.md and to the table of formats in docs/development/compatibility.md.
-If nothing that is sent has changed, as after renaming a class, edit tests/wire/record.txt by hand instead."""
+If nothing that is sent has changed, as after renaming a class, edit tests/fabric/wire/record.txt by hand."""
 
 
 # ------------------------------------------------------------------ finding the messages

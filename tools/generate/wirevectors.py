@@ -11,7 +11,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
-from support.wire_samples import VECTORS, vectors
+from support.wire.wire_samples import VECTORS, vectors
 
 from frogzmq.fabric.wire.messages import PROTOCOL
 

@@ -17,22 +17,22 @@ TESTS_TIMEOUT_S = 3000.0
 TESTS = (
     "tests/backend",
     "tests/cli/test_monitor.py",
-    "tests/daemon/transport/test_aes_port.py",
-    "tests/platforms/test_torch_names.py",
+    "tests/fabric/daemon/transport/test_aes_port.py",
+    "tests/project/test_torch_names.py",
     "tests/streaming",
-    "tests/test_config.py",
-    "tests/test_files.py",
-    "tests/wire/test_compression.py",
+    "tests/fabric/test_config.py",
+    "tests/base/test_files.py",
+    "tests/fabric/wire/test_compression.py",
 )
 TRANSFORMERS_TESTS = (
-    "tests/ecosystem/test_hub_uploads.py",
-    "tests/ecosystem/test_load_model.py",
-    "tests/ecosystem/test_model_fit.py",
-    "tests/ecosystem/test_model_merge.py",
-    "tests/ecosystem/test_stock_results.py",
-    "tests/ecosystem/test_streaming_teams.py",
-    "tests/ecosystem/test_trainer_features.py",
-    "tests/ecosystem/test_transformers.py",
+    "tests/integrations/test_hub_uploads.py",
+    "tests/integrations/test_load_model.py",
+    "tests/integrations/test_model_fit.py",
+    "tests/integrations/test_model_merge.py",
+    "tests/integrations/test_stock_results.py",
+    "tests/integrations/test_streaming_teams.py",
+    "tests/integrations/test_trainer_features.py",
+    "tests/integrations/test_transformers.py",
 )
 _VERSIONS = """
 import importlib.metadata, platform, sys
@@ -71,7 +71,7 @@ class LowestVersions:
         self._run("-c", _ALL_HELP)
         self._run("-m", "frogzmq", "doctor")
         self.findings.append("The wheel builds and installs. `frogzmq doctor` and every --help work.")
-        self._test(TESTS)
+        self._test(TESTS, "--ignore=tests/backend/torchsuite")  # its record is that of the pinned torch
 
     def _test(self, tests: tuple[str, ...], *more_options: str) -> None:
         report = self._logs / "tests.xml"

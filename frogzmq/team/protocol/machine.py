@@ -1,7 +1,7 @@
 """The state machine of a team member: ``handle(event, now) -> effects``.
 
 It decides when the member trains, replays, waits, catches up or finishes. It has no clock, threads, sockets
-or tensors. ``team/member.py`` drives it in a training process, and ``workbench/simulator/team/`` drives it
+or tensors. ``team/member.py`` drives it in a training process, and the tests' simulator drives it
 in virtual time.
 """
 

@@ -1,1 +1,1 @@
-"""Discrete-event simulations of the peer core, over links with delay, bandwidth, loss and partitions."""
+"""``frogzmq sim``: a discrete-event simulation of gossip, over links with delay, loss and partitions."""

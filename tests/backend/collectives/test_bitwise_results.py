@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
-from support.cells import MODES, Call, all_calls, expected, run_calls
-from support.pool import MACHINES, Pool
+from support.ranks.cells import MODES, Call, all_calls, expected, run_calls
+from support.ranks.pool import MACHINES, Pool
 
 from frogzmq.base.types import OpKind, ReduceOp
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from support.ranks import run_ranks
+from support.ranks.spawned import run_ranks
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 Machines = Callable[[int], list[Path]]

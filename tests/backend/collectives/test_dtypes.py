@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from support.cells import NEWER_DTYPES
-from support.pool import Pool
+from support.ranks.cells import NEWER_DTYPES
+from support.ranks.pool import Pool
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "reference" / "torch-compatibility.md"

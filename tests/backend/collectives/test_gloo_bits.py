@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.ranks.pool import Pool
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.timeout(600)]
 OPS = ("SUM", "PRODUCT", "MIN", "MAX")

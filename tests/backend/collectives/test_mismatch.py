@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool, set_flag, wait_for_flags
-from support.waiting import HOUR_S
+from support.ranks.pool import Pool, set_flag, wait_for_flags
+from support.running.waiting import HOUR_S
 
 import frogzmq
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
-from support.waiting import wait_until
+from support.ranks.pool import Pool
+from support.running.waiting import wait_until
 
 import frogzmq
 

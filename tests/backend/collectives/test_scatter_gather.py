@@ -7,8 +7,8 @@ import datetime
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool, set_flag, wait_for_flags
-from support.waiting import HOUR_S
+from support.ranks.pool import Pool, set_flag, wait_for_flags
+from support.running.waiting import HOUR_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 PLACEMENTS = [[0, 0], [0, 1, 1], [0, 1, 2, 0]]

@@ -16,9 +16,9 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
-from support.ports import free_port
-from support.waiting import HOUR_S, wait_until
+from support.ranks.pool import Pool
+from support.running.ports import free_port
+from support.running.waiting import HOUR_S, wait_until
 from torch.distributed import Store
 
 from frogzmq.backend import create

@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.ranks.pool import Pool
 
 from frogzmq.backend.rendezvous import init_method
 from frogzmq.backend.rendezvous.init_method import open_store

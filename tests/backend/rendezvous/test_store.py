@@ -13,8 +13,8 @@ import pytest
 import torch.distributed as dist
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.fleet import Fleet
-from support.ports import free_port
+from support.peers.processes import Fleet
+from support.running.ports import free_port
 
 from frogzmq.backend.errors import ConfigError
 from frogzmq.backend.rendezvous.store import FrogStore

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from support.fleet import Fleet
-from support.waiting import DEADLINE_S, wait_until
+from support.peers.processes import Fleet
+from support.running.waiting import DEADLINE_S, wait_until
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from support.fleet import Fleet
-from support.pool import Pool
-from support.waiting import wait_until
+from support.peers.processes import Fleet
+from support.ranks.pool import Pool
+from support.running.waiting import wait_until
 from torch._C._distributed_c10d import HashStore
 
 from frogzmq import __version__

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.ranks.pool import Pool
 
 from frogzmq.backend.buffers import concat_bytes
 

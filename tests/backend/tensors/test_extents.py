@@ -8,7 +8,7 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool
+from support.ranks.pool import Pool
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
@@ -47,7 +47,7 @@ def test_stacked_and_concatenated_outputs(pool: Pool, placement: list[int]) -> N
 
 # -------------------------------------------------------------------- 1, 2 and 3 ranks per machine
 def everything(rank: int, size: int) -> None:
-    """Run every collective on six ranks. ``tests/netns/test_lan.py`` also calls this function."""
+    """Run every collective on six ranks. ``tests/fabric/networks/test_lan.py`` also calls this function."""
     for count in (1, 1000, 100_003):
         inputs = [torch.arange(float(count)) + r for r in range(size)]
         total = torch.stack(inputs).sum(0)

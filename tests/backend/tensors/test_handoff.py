@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from support.waiting import DEADLINE_S
+from support.running.waiting import DEADLINE_S
 
 from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import GroupBroken

@@ -12,8 +12,8 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from support.pool import Pool, set_flag, wait_for_flags
-from support.waiting import HOUR_S, wait_until
+from support.ranks.pool import Pool, set_flag, wait_for_flags
+from support.running.waiting import HOUR_S, wait_until
 
 import frogzmq
 from frogzmq.fabric.client.segments import MAX_SEGMENTS_IN_FLIGHT, NETWORK_SEGMENTS_IN_FLIGHT

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from support.fleet import ROOT
+from support.peers.processes import ROOT
 from torch.utils._device import _device_constructors
 
 from frogzmq.backend.buffers import output_buffers, premultiplied

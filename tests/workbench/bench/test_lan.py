@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.netns import netns_unavailable_reason
+from support.networks.netns import netns_unavailable_reason
 
 from frogzmq.base.platform.processes import usable_cpu_count
 from frogzmq.workbench.bench.lan.cpus import default_cores_per_machine, divide_cpus

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.waiting import wait_until
+from support.running.waiting import wait_until
 
 from frogzmq.workbench.bench.launch import RankFailed, Ranks
 from frogzmq.workbench.bench.spec import RankLayout

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
-from support.waiting import wait_until
+from support.running.waiting import wait_until
 
 from frogzmq.base.platform import tcp
 from frogzmq.base.platform.probes import cpu_seconds, private_bytes

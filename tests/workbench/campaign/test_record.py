@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.campaigns import record, run
+from support.cli.campaigns import record, run
 
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.campaign import runner

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from support.campaigns import record, run
+from support.cli.campaigns import record, run
 
 from frogzmq.workbench.campaign.figures import cells
 from frogzmq.workbench.campaign.record import Record, read_record

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.fleet import ROOT
+from support.peers.processes import ROOT
 
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.bench.lab.main import THIRD_PARTY_SYSTEMS, check_third_party, table

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from click.testing import Result
-from support.waiting import DEADLINE_S, wait_until
+from support.running.waiting import DEADLINE_S, wait_until
 from typer.testing import CliRunner
 
 from frogzmq.errors import ConfigError

@@ -9,7 +9,7 @@ import sys
 import time
 
 import pytest
-from support.tcp import needs_tcp_statistics
+from support.running.tcp import needs_tcp_statistics
 
 from frogzmq.fabric.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.workbench.lab.lab import Lab, allow_congestion_control

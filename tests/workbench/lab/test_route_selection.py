@@ -9,7 +9,7 @@ import threading
 import time
 
 import pytest
-from support.waiting import wait_until
+from support.running.waiting import wait_until
 
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason

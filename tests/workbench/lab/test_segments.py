@@ -12,8 +12,8 @@ import sys
 
 import psutil
 import pytest
-from support.labs import lab_name
-from support.waiting import wait_until
+from support.networks.labs import lab_name
+from support.running.waiting import wait_until
 
 from frogzmq.workbench.lab.emulator import LinkStats
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason

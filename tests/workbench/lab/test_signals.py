@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from support.nets import nets_unavailable_reason
-from support.waiting import wait_until
+from support.networks.nets import nets_unavailable_reason
+from support.running.waiting import wait_until
 
 from frogzmq.workbench.lab.lab import list_labs, unavailable_reason
 

@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from support.wire_samples import CONTROLS
+from support.wire.wire_samples import CONTROLS
 from typer.testing import CliRunner
 
 from frogzmq.cli.main import app

@@ -1,0 +1,135 @@
+"""Whose exit code decides an elastic job, and who is stopped after its end."""
+
+import pytest
+from support.workers.launches import A, B, C, SupervisedJob
+
+from frogzmq.fabric.wire.launch import JobSpec, JobState, KnownJob
+from frogzmq.fabric.wire.runs import LoopState, TrainingReport
+from frogzmq.fleet.remote.launcher.machines import Absence, Cause
+from frogzmq.fleet.remote.launcher.outcome import Ending
+from frogzmq.fleet.remote.launcher.session import supervisor
+from frogzmq.fleet.remote.launcher.session.summary import closing_warnings
+from frogzmq.fleet.remote.worker import discovery
+
+RUNNING, FINISHED, FAILED = JobState.RUNNING, JobState.FINISHED, JobState.FAILED
+TRAINING = TrainingReport(number=1, state=LoopState.RUNNING)
+LEFT = TrainingReport(number=1, state=LoopState.LEFT)
+PAUSED = TrainingReport(number=1, state=LoopState.PAUSED)
+
+
+def ended(leader, number=1):
+    return TrainingReport(number=number, state=LoopState.ENDED, leader=leader.peer)
+
+
+@pytest.fixture
+def job():
+    job = SupervisedJob(elastic=True)
+    for machine in (A, B):
+        job.report(machine, RUNNING, training=TRAINING)
+    return job
+
+
+@pytest.mark.parametrize("leaders_report", [ended(A), TRAINING], ids=["error", "full disk"])
+def test_the_leaders_failure_is_the_jobs(job, leaders_report):
+    job.report(B, FINISHED, exit_code=0, training=ended(A))
+    job.report(A, FAILED, exit_code=3, training=leaders_report)
+    assert (job.result, job.job.label) == ((Ending.FAILED, 3), "failed")
+    assert (
+        "a led the team when its training ended, but its script did not end well"
+        in closing_warnings(job.job)[0]
+    )
+
+
+def test_a_leader_that_fails_after_its_loop_does_not_wait_for_a_paused_worker(job):
+    job.report(A, JobState.PAUSED, training=LEFT, duration_s=9.0)
+    assert job.report(B, FAILED, exit_code=3, training=ended(B)) == [A]
+    job.report(A, JobState.STOPPED, training=LEFT)
+    assert (job.result, job.job.label) == ((Ending.FAILED, 3), "failed")
+    assert job.notices[-1] == "Stopping a, because the team's leader has failed after its training loop."
+
+
+def test_a_paused_worker_can_continue_a_loop_that_has_not_ended(job):
+    job.report(A, JobState.PAUSED, training=LEFT, duration_s=9.0)
+    assert job.report(B, FAILED, exit_code=3, training=LEFT) == []
+    assert job.result is None
+
+
+def test_a_paused_worker_can_join_the_next_loop_of_a_member_that_outlives_the_leader(job):
+    job.report(C, JobState.PAUSED, training=LEFT, duration_s=9.0)
+    job.report(B, RUNNING, training=ended(A))
+    assert job.report(A, FAILED, exit_code=3, training=ended(A)) == []
+    assert not job.supervisor.is_decided
+    assert job.report(B, FAILED, exit_code=3, training=ended(A)) == [C]
+
+
+def test_another_members_failure_is_not_the_jobs(job):
+    job.report(B, FAILED, exit_code=3, training=ended(A))
+    job.report(A, FINISHED, exit_code=0, training=ended(A))
+    assert (job.result, closing_warnings(job.job)) == ((Ending.FINISHED, 0), [])
+
+
+def test_only_the_last_training_counts(job):
+    job.report(A, FAILED, exit_code=3, training=ended(A))
+    job.report(B, FINISHED, exit_code=0, training=ended(B, number=2))
+    assert job.result == (Ending.FINISHED, 0)
+
+
+def test_the_leader_may_take_any_time_to_save(job):
+    job.report(C, JobState.PAUSED)
+    job.report(A, RUNNING, training=ended(A))
+    assert job.report(B, FINISHED, exit_code=0, training=ended(A)) == [C]
+    job.report(C, JobState.STOPPED)
+    assert job.wait(10 * (supervisor.FINISH_GRACE_S + supervisor.STOP_TIMEOUT_S)) == []
+    assert job.result is None
+
+
+def test_an_unreachable_leader_causes_a_warning(job):
+    job.report(A, Absence(Cause.OFFLINE))
+    job.report(B, FINISHED, exit_code=0, training=ended(A))
+    job.wait(supervisor.ABSENCE_GRACE_S)
+    assert job.result == (Ending.FINISHED, 0)
+    assert "but cannot be reached. Files that only the leader writes" in closing_warnings(job.job)[0]
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_launch_that_trains_no_step_warns_even_without_a_known_change(job, has_trained):
+    report = ended(A).model_copy(update={"step": 40, "has_trained": has_trained})
+    for machine in (A, B):
+        job.report(machine, FINISHED, exit_code=0, training=report)
+    assert ("No step was trained" in "".join(closing_warnings(job.job))) != has_trained
+
+
+def test_a_member_that_leaves_its_loop_does_not_end_the_job_for_the_others(job):
+    job.report(C, JobState.PAUSED)
+    assert job.report(B, FINISHED, exit_code=0, training=LEFT) == []
+    assert job.wait(2 * supervisor.FINISH_GRACE_S) == []
+    assert job.report(A, FINISHED, exit_code=0, training=LEFT) == [C]
+    job.report(C, JobState.STOPPED)
+    assert (job.result, closing_warnings(job.job)) == ((Ending.FINISHED, 0), [])
+
+
+def test_nor_does_it_make_a_stopped_job_a_finished_one(job):
+    job.report(B, FINISHED, exit_code=0, training=LEFT)
+    job.report(A, JobState.STOPPED, exit_code=0, training=PAUSED)
+    assert job.result.ending is Ending.STOPPED
+
+
+@pytest.mark.parametrize(
+    ("theirs", "own", "is_stopped"),
+    [
+        (ended(B), TRAINING, True),
+        (ended(B), None, True),
+        (ended(B, number=2), ended(B), True),
+        (ended(B), ended(B), False),
+        (ended(A), TRAINING, False),
+        (LEFT, TRAINING, False),
+        (PAUSED, TRAINING, False),
+        (None, None, False),
+    ],
+    ids=["woken", "late", "earlier fold", "saving", "leader", "break", "stop", "no team"],
+)
+def test_a_worker_stops_the_members_that_have_missed_the_end(theirs, own, is_stopped):
+    spec = JobSpec.model_construct(id="1" * 32, workers=[A.peer, B.peer])
+    known = {spec.id: KnownJob(id=spec.id, state=FINISHED, training=theirs)}
+    assert discovery.finished_without(spec, {B.peer: known}, A.peer, own) == (B.peer if is_stopped else None)
+    assert discovery.finished_without(spec, {C.peer: known}, A.peer, own) is None, "It is not in the job."

@@ -1,0 +1,93 @@
+"""A failure on a file or module that was left out is explained, and other failures are not."""
+
+import pytest
+from support.workers.environments import write_files
+
+from frogzmq.fleet.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure, suggest_sync_output
+from frogzmq.fleet.remote.launcher.records import ProjectRecord
+
+IGNORES = "lib/\n/data/*\n*.so\n_version.py\nwandb/\n*.pt\nshared/\n"
+FILES = (
+    *("train.py", "configs/base.yaml", "lib/roi/layer.py", "data/README.md", "data/rows.csv", "my model.pt"),
+    *("src/lab/_version.py", "src/lab/_C.cpython-311-x86_64-linux-gnu.so", "wandb/run-1/files/code/train.py"),
+    *("shared/a.txt", ".env", "../outside.pt"),
+)
+MISSING = "FileNotFoundError: [Errno 2] No such file or directory: "
+
+
+@pytest.fixture
+def root(tmp_path):
+    root = tmp_path.resolve() / "project [1]"
+    write_files(root, dict.fromkeys(FILES, "") | {".gitignore": IGNORES})
+    return root
+
+
+def explain(root, output):
+    record = ProjectRecord(root=str(root), search_path=[".", "src"], shipped_apart=["shared"])
+    return explain_failure(record, output)
+
+
+@pytest.mark.parametrize(
+    ("output", "rule", "share"),
+    [
+        ("ModuleNotFoundError: No module named 'lib'", "`lib/` in .gitignore, line 1", "lib"),
+        ("ModuleNotFoundError: No module named 'roi'", "`lib/`", "lib"),
+        ("python: No module named lab._version", "`_version.py`", "src/lab/_version.py"),
+        ("ImportError: cannot import name '_C' from 'lab'", "`*.so`", FILES[7]),
+        (f"{MISSING}'./data/rows.csv'", "`/data/*` in .gitignore, line 2", "data/rows.csv"),
+        (f"{MISSING}'/state/worker/jobs/{'a' * 12}/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
+        (f"{MISSING}'/state/worker/jobs/{'a' * 32}/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
+        (f"{MISSING}'data\\\\rows.csv'", "`/data/*`", "data/rows.csv"),
+        (f"{MISSING}'my model.pt'", "`*.pt`", "'my model.pt'"),
+        ("FileNotFoundError: Couldn't find any class folder in data.", "`/data/*`", "data"),
+        (f"{MISSING}'lib/roi/layer.py'\n{MISSING}'lib/roi'", "`lib/`", "lib"),
+    ],
+)
+def test_the_rule_and_the_remedy_are_named(root, output, rule, share):
+    (message,) = explain(root, output)
+    assert rule in message
+    assert message.endswith(f"add --share {share}.")
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Loading data/rows.csv",
+        "ModuleNotFoundError: No module named 'wandb'",
+        "ValueError: The data is invalid",
+        *(f"{MISSING}'{path}'" for path in ("configs", "configs/base.yaml", "data/absent.csv", ".")),
+        *(f"{MISSING}'{path}'" for path in ("shared/a.txt", "../outside.pt", "a\0b", "x" * 300)),
+    ],
+)
+def test_other_failures_are_not_explained(root, output):
+    assert explain(root, output) == []
+
+
+def test_files_that_cannot_be_shared_get_another_remedy(root):
+    assert "--env NAME" in explain(root, f"{MISSING}'.env'")[0]
+
+
+def test_only_the_last_errors_are_explained(root):
+    names = [f"{number}.pt" for number in range(9)]
+    write_files(root, dict.fromkeys(names, ""))
+    messages = explain(root, "\n".join(f"{MISSING}'{name}'" for name in names))
+    assert [message.split()[0] for message in messages] == names[::-1][:MAX_EXPLANATIONS]
+
+
+@pytest.mark.parametrize(
+    ("output", "is_suggested"),
+    [
+        (f"{MISSING}'./out/best.pt'", True),
+        (f"FileNotFoundError: Checkpoint file not found: /s/worker/jobs/{'a' * 12}/work/out/a.ckpt", True),
+        ("RuntimeError: Parent directory out does not exist.", True),
+        ("OSError: Error no file named model.safetensors found in directory out/final.", True),
+        ("ValueError: Can't find a valid checkpoint at out/checkpoint-10", True),
+        (f"{MISSING}'outer/best.pt'", False),
+        ("Saved out/best.pt\nRuntimeError: CUDA out of memory.", False),
+    ],
+)
+def test_a_missing_result_suggests_synchronization_unless_the_job_has_it(root, output, is_suggested):
+    record = ProjectRecord(root=str(root), search_path=[], shipped_apart=["out"])
+    assert len(suggest_sync_output(record, "out", output)) == is_suggested
+    record.sync_output = True
+    assert not suggest_sync_output(record, "out", output)

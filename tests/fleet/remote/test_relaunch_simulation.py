@@ -1,0 +1,147 @@
+"""Whatever the user does and whatever happens meanwhile, exit code 0 means the model that was launched."""
+
+import json
+from collections import Counter
+
+import pytest
+from support.workers.relaunch_simulation import RelaunchSimulation
+
+from frogzmq.base.platform.files import remove_tree
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fleet.remote.launcher import merging
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.records import Records
+from frogzmq.team.launch.training import Training
+from frogzmq.team.protocol.setups import SetupRegistry
+
+SITUATIONS = [
+    *("edit", "delete", "fetch", "crash", "quit", "pause", "reboot", "partition", "suspend"),
+    *(
+        f"{kind} launch with {choice}"
+        for kind in ("direct", "queued")
+        for choice in ("default", "new", "resume")
+    ),
+    "crash in the first step",
+    "failed save of the leader",
+    "resumed launch",
+    "right model",
+    "warning about a change",
+]
+RARE_SITUATIONS = [
+    "Restoring the run",
+    "was deleted, so",
+    "restart from the job's own checkpoint",
+    "warning about the leader",
+]
+
+
+def simulate(directory, seed):
+    directory = directory / "run"
+    directory.mkdir()
+    try:
+        simulation = RelaunchSimulation(directory, seed)
+        simulation.play()
+    except AssertionError as error:
+        raise AssertionError(f"Seed {seed}: {error}") from error
+    finally:
+        remove_tree(directory)
+    return simulation.seen
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(600)
+def test_the_invariants_hold_in_every_situation(tmp_path):
+    seen = sum((simulate(tmp_path, seed) for seed in range(24)), Counter())
+    assert [situation for situation in SITUATIONS if not seen[situation]] == []
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", [1396, 1823, 1917])
+def test_a_job_that_is_stopped_while_its_worker_is_offline_may_have_results(tmp_path, seed):
+    assert simulate(tmp_path, seed)["suspend"]
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("first_seed", range(0, 2000, 500))
+def test_the_invariants_hold_in_2000_sequences(tmp_path, first_seed):
+    """With ``-s``, this prints how often each situation was reached."""
+    seen, failures = Counter(), []
+    for seed in range(first_seed, first_seed + 500):
+        try:
+            seen += simulate(tmp_path, seed)
+        except AssertionError as error:
+            failures.append(str(error))
+    print(*(f"{count:7,} {situation}" for situation, count in sorted(seen.items())), sep="\n")
+    assert not failures, "\n".join(failures)
+    assert [situation for situation in SITUATIONS + RARE_SITUATIONS if not seen[situation]] == []
+
+
+def store_the_record_in_a_separate_file(monkeypatch):
+    """Label a directory when a run begins, and keep the shipped checkpoint until a machine has saved one."""
+    begin, save, read = Training.begin, CheckpointFiles.save, CheckpointFiles._read_manifests
+    merge_checkpoint = merging._merge_checkpoint
+
+    def begin_with_label(training, position):
+        position = begin(training, position)
+        (training._checkpoint / "label").write_text(training.record_at(position).model_dump_json())
+        return position
+
+    def save_without_label(files, *arguments):
+        (files.directory / "label").write_text("")
+        save(files, *arguments)
+
+    def read_with_label(files, *arguments):
+        manifests, path = read(files, *arguments), files.directory / "label"
+        if label := path.exists() and path.read_text():
+            for name, text in manifests.items():
+                manifest = json.loads(text)
+                manifest["position"]["record"] = json.loads(label)
+                manifests[name] = json.dumps(manifest).encode()
+        return manifests
+
+    def merge_saved_checkpoints(merge, directory, ranked, *arguments):
+        holders = [
+            version for version in ranked if directory in merging.checkpoint_directories(version.files)
+        ]
+        merge_checkpoint(merge, directory, holders, *arguments)
+
+    monkeypatch.setattr(Training, "begin", begin_with_label)
+    monkeypatch.setattr(CheckpointFiles, "save", save_without_label)
+    monkeypatch.setattr(CheckpointFiles, "_read_manifests", read_with_label)
+    monkeypatch.setattr(merging, "_merge_checkpoint", merge_saved_checkpoints)
+
+
+def let_any_machine_finish_the_job(monkeypatch):
+    monkeypatch.setattr(Job, "leaders", set())
+
+
+def fetch_into_deleted_directories(monkeypatch):
+    monkeypatch.setattr(Records, "was_deleted", lambda *_: False)
+
+
+def compare_initial_weights_within_a_launch(monkeypatch):
+    monkeypatch.setattr(SetupRegistry, "_is_one_launch", lambda *_: False)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("break_rule", "error"),
+    [
+        (store_the_record_in_a_separate_file, "came with another model"),
+        (let_any_machine_finish_the_job, "came without a complete model"),
+        (fetch_into_deleted_directories, "has come back"),
+        (compare_initial_weights_within_a_launch, "refuse each other"),
+    ],
+)
+def test_the_checks_notice_a_broken_rule(tmp_path, monkeypatch, break_rule, error):
+    break_rule(monkeypatch)
+    for seed in range(500):
+        try:
+            simulate(tmp_path, seed)
+        except AssertionError as failure:
+            if error in str(failure):
+                print(failure)
+                return
+    pytest.fail("No sequence has noticed it.")

@@ -1,0 +1,206 @@
+"""Runs that release 0.11 has left, with marker files instead of a record, are resumed at their step."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+import sys
+import tarfile
+from contextlib import closing
+from importlib.util import find_spec
+
+import pytest
+from support.frameworks.counting import (
+    LIGHTNING,
+    NEW_RUN,
+    PREPARED_TRAINER,
+    STEPS,
+    TEAM,
+    TRAINER,
+    Probe,
+    assert_complete,
+    numbers,
+    preempt,
+    steps_after,
+    write_project,
+)
+from support.frameworks.hooked import Launch
+from support.peers.processes import ROOT, Fleet
+from support.running.forked import COLD
+
+from frogzmq.fabric.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.ecosystem,
+    pytest.mark.linux,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not all(map(find_spec, ["transformers", "lightning"])), reason="needs the frameworks"),
+]
+
+COMMIT = "d2636726"
+RUN = ("run", "train.py")
+RUN_AS_TEAM = ("run", "--team", "train.py")
+
+
+class Script(Launch):
+    """A script that runs without a launcher, as under ``srun``."""
+
+    def __init__(self, runtime, directory, script, **variables):
+        self._log = directory / f"launch-{len(list(directory.glob('launch-*.log')))}.log"
+        env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(runtime), "OMP_NUM_THREADS": "1"} | variables
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(
+                [sys.executable, script], cwd=directory, env=env, stdout=log, stderr=subprocess.STDOUT
+            )
+
+
+class Release:
+    """Runs commands with the code in ``source``. Each release has its own peer, as their protocols differ."""
+
+    def __init__(self, source, runtime, directory, probe):
+        self._source, self._runtime, self._directory, self._probe = source, runtime, directory, probe
+        self.text = ""
+
+    def run(self, *words, **variables):
+        """Run a command to its end, and return the numbers of the steps that it has trained."""
+        self._probe.set()
+        with self._start(words, variables) as launch:
+            return self._finish(launch)
+
+    def run_and_stop(self, *words):
+        """End a command with ``frogzmq stop``, and return its last step."""
+        self._probe.set(held_label="a1")
+        with self._start(words, {}) as launch:
+            self._probe.wait_until_held(launch)
+            with self._start(("stop", "train.py"), {}) as stop:
+                stop.finish()
+            step = self._finish(launch)[-1]
+        assert step < STEPS
+        return step
+
+    def run_and_preempt(self, *words, **variables):
+        """End a command with SIGTERM, and return the step of its checkpoint."""
+        self._probe.set(held_label="a1")
+        with self._start(words, variables) as launch:
+            self._probe.wait_until_held(launch)
+            step = preempt(launch)
+            self._finish(launch, launch.process.returncode)
+        return step
+
+    def _start(self, words, variables):
+        variables = variables | self._probe.variables | import_variables(self._source)
+        kind = Script if words[0].endswith(".py") else Launch
+        return closing(kind(self._runtime, self._directory, *words, **variables))
+
+    def _finish(self, launch, code=0):
+        self.text = launch.finish(code)
+        print(self.text)
+        steps = self._probe.take_steps()
+        assert all(step.package == os.fspath(self._source / "frogzmq") for step in steps)
+        return numbers(steps)
+
+
+def import_variables(source):
+    variables = {"PYTHONPATH": os.fspath(source)}
+    if source != ROOT:  # the fork servers have imported the current code
+        variables |= {COLD: "1", "PYTHONDONTWRITEBYTECODE": ""}
+    return variables
+
+
+@pytest.fixture(scope="module")
+def old_source(tmp_path_factory):
+    archive = subprocess.run(
+        ["git", "archive", COMMIT, "frogzmq"], cwd=ROOT, capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip("needs the repository's history")
+    directory = tmp_path_factory.mktemp("release")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(directory, filter="data")
+    return directory
+
+
+@pytest.fixture(scope="module")
+def old_runtime(old_source, tmp_path_factory):
+    with Fleet(tmp_path_factory.mktemp("old")) as fleet:
+        yield fleet.start(env=import_variables(old_source)).runtime_dir
+
+
+@pytest.fixture
+def probe(tmp_path):
+    return Probe(tmp_path / "probe")
+
+
+@pytest.fixture
+def old(old_source, old_runtime, tmp_path, probe):
+    return Release(old_source, old_runtime, tmp_path, probe)
+
+
+@pytest.fixture
+def new(runtime, tmp_path, probe):
+    return Release(ROOT, runtime, tmp_path, probe)
+
+
+@pytest.mark.table("trainers", in_ci=["trainer"])
+@pytest.mark.parametrize(
+    ("program", "command", "checkpoint"),
+    [
+        pytest.param(TEAM, RUN, "out/checkpoint", id="team"),
+        pytest.param(TRAINER, RUN_AS_TEAM, "out/_team/command", id="trainer"),
+        pytest.param(LIGHTNING, RUN_AS_TEAM, "lightning_logs/team_*/_team/command", id="lightning"),
+    ],
+)
+def test_the_same_command_resumes_a_stopped_run(old, new, tmp_path, program, command, checkpoint):
+    write_project(tmp_path, program)
+    step = old.run_and_stop(*command)
+    assert any(tmp_path.glob(checkpoint))
+    assert new.run(*command) == steps_after(step)
+    assert_complete(tmp_path / "out")
+    assert NEW_RUN not in new.text
+    assert "has changed" not in new.text
+
+
+@pytest.mark.table("trainers")
+def test_a_finished_run_of_a_program_is_not_resumed(old, new, tmp_path):
+    write_project(tmp_path, TRAINER)
+    assert old.run(*RUN_AS_TEAM) == steps_after(0)
+    (tmp_path / "data.txt").write_text("b")
+    assert new.run(*RUN_AS_TEAM) == steps_after(0)
+    assert_complete(tmp_path / "out", "b1")
+    assert f"{NEW_RUN}, because the one in {tmp_path}/out/_team has finished" in new.text
+
+
+@pytest.mark.table("trainers")
+@pytest.mark.parametrize("command", [("train.py",), RUN], ids=["python", "launcher"])
+def test_a_requeued_slurm_job_resumes_with_a_plain_train(old, new, tmp_path, command):
+    write_project(tmp_path, PREPARED_TRAINER)
+    slurm = {"SLURM_JOB_ID": "71", "XDG_STATE_HOME": os.fspath(tmp_path / "state")}
+    step = old.run_and_preempt(*command, **slurm)
+    assert any(tmp_path.glob("out/_team/slurm-71-*"))
+    assert new.run(*command, **slurm, SLURM_RESTART_COUNT="1") == steps_after(step)
+    assert_complete(tmp_path / "out")
+    assert NEW_RUN not in new.text
+
+
+@pytest.mark.table("trainers")
+def test_another_slurm_job_begins_a_new_run(old, new, tmp_path):
+    write_project(tmp_path, PREPARED_TRAINER)
+    state = {"XDG_STATE_HOME": os.fspath(tmp_path / "state")}
+    old.run_and_preempt("train.py", SLURM_JOB_ID="71", **state)
+    assert new.run("train.py", SLURM_JOB_ID="72", **state) == steps_after(0)
+    assert_complete(tmp_path / "out")
+    assert NEW_RUN in new.text
+
+
+@pytest.mark.table("trainers")
+def test_a_job_that_a_worker_restarts_resumes_with_a_plain_train(old, new, tmp_path):
+    """The processes get a worker's variables, but there is no worker."""
+    write_project(tmp_path, PREPARED_TRAINER)
+    job = {WORKER_JOB_VARIABLE: os.fspath(tmp_path)}
+    step = old.run_and_preempt(*RUN, **job)
+    assert any(tmp_path.glob("trainer-*"))
+    assert new.run(*RUN, **job, **{RESTARTED_VARIABLE: "1"}) == steps_after(step)
+    assert_complete(tmp_path / "out")
+    assert NEW_RUN not in new.text

@@ -1,1 +1,0 @@
-from support.windows import no_symlinks, windows_rules  # noqa: F401  fixtures

@@ -1,0 +1,188 @@
+"""A training process without a process. Its decision, its checkpoint files and its reports are real.
+
+Its weights list the ``Step`` records of what has trained them. It uses them as ``TeamMember`` and the
+integrations do, and ``RelaunchSimulation`` plays the protocol between members.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+from contextlib import contextmanager
+from dataclasses import replace
+from enum import Enum
+from typing import NamedTuple
+from unittest.mock import patch
+
+import torch
+from support.workers.command_world import working_in
+
+from frogzmq.fabric.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
+from frogzmq.fabric.wire.messages.heartbeats import Experiment
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fabric.wire.team import Position, Setup
+from frogzmq.fleet.local import launcher, trainings
+from frogzmq.fleet.remote.worker.processes import launcher_arguments
+from frogzmq.integrations.run_directory import ProgramRun, RunDirectory
+from frogzmq.team.launch import training
+from frogzmq.team.launch.names import TeamName
+from frogzmq.team.protocol.setups import make_setup
+from frogzmq.team.schedule import name_of
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint.choice import DirectoryChoice
+from frogzmq.team.state.checkpoint.decision import Action, Default
+from frogzmq.team.state.checkpoint.resume import find_start
+from frogzmq.team.state.content import Content
+
+STEPS = 8
+SAVE_INTERVAL = 3
+MODEL = "out/model.json"
+
+
+class FrontEnd(Enum):
+    TEAM = "a Team with checkpoint=, whose leader saves the model"
+    TRAINER = "prepare_trainer() with a plain train()"
+    PROGRAM = "--team"
+
+
+class Step(NamedTuple):
+    data: int
+    rate: int
+    job: int  # the number of the launch
+
+
+class Weights:
+    """A ``ReplicatedState``. As without a seed, each member has other initial weights."""
+
+    def __init__(self, noise):
+        self.steps, self._noise = [], noise
+
+    def read(self):
+        return {"model": {"noise": self._noise, "steps": torch.tensor(self.steps, dtype=torch.int64)}}
+
+    def load(self, state, source):
+        self.steps = [Step(*row) for row in state["model"]["steps"].tolist()]
+        self._noise = state["model"]["noise"]
+
+    def resume(self, state, source):
+        self.load(state, source)
+        return []
+
+
+class _Collector(logging.Handler):
+    def __init__(self, lines):
+        super().__init__()
+        self._lines = lines
+
+    def emit(self, record):
+        self._lines.append(record.getMessage())
+
+
+class Member:
+    """The local launcher of a job on one worker, and its only process. ``log`` receives their messages."""
+
+    def __init__(self, processes, front_end, job_number, log):
+        self.processes = processes
+        self.position = None  # until it has joined
+        self.saved_step = 0
+        self._front_end = front_end
+        self._log = log
+        self._root = processes.root
+        self._directory = None
+        fields, *command = launcher_arguments(processes.spec, 1)
+        spec = launcher.LaunchSpec([sys.executable, *command], **json.loads(fields), for_worker=True)
+        self._env = {WORKER_JOB_VARIABLE: str(self._root.parent)}
+        self._env[RESTARTED_VARIABLE] = str(int(processes.is_restart))
+        with self._running():
+            info = launcher.describe_launch(replace(spec, hooks=launcher._complete_hooks(spec)))
+        self._trainings = trainings.Trainings(info, self._root.parent)
+        self._env |= self._trainings.start(0)
+        data, rate = (self._root / "data.txt").read_text(), processes.spec.arguments[-1]
+        self._step = Step(int(data), int(rate), job_number)
+
+    @contextmanager
+    def _running(self):
+        logger, collector = logging.getLogger("frogzmq.integrations"), _Collector(self._log)
+        logger.addHandler(collector)
+        os.environ.update(self._env)
+        try:
+            with working_in(self._root), patch.object(trainings, "print_status", self._log.append):
+                training._closed_trainings = 0
+                yield
+        finally:
+            training._closed_trainings = 0
+            logger.removeHandler(collector)
+            for name in self._env:
+                del os.environ[name]
+
+    def join(self, noise):
+        with self._running():
+            launch = training.current_launch(TeamName("train.py"))
+            choice = None
+            if self._front_end is FrontEnd.TEAM:
+                self._checkpoint = Checkpoint("out/ckpt")
+                choice = DirectoryChoice(self._checkpoint.folder, launch, Default.RESUME, Setup(), set())
+            else:
+                program = (
+                    ProgramRun(self._root / "out/_team") if self._front_end is FrontEnd.PROGRAM else None
+                )
+                self._directory = RunDirectory("out", program)
+                self._directory.claim()
+                self._checkpoint = self._directory.open_checkpoint(resume=False)
+            is_new = launch.choice is RunChoice.NEW
+            self.setup = make_setup({}, {}, 0, f"{noise:016x}", training_id=launch.training_id, is_new=is_new)
+            self.weights = Weights(noise)
+            initial, action = Position(data="rows"), choice.action if choice else Action.CONTINUE
+            start = find_start(self.weights, self.setup, initial, self._checkpoint, None, action=action)
+            if choice:
+                self._log += [message.text for message in choice.warnings() + choice.settle(start.position)]
+            self._training = training.Training(launch, self.setup, self._checkpoint.folder)
+            self.position = self._training.begin(start.position)
+
+    def experiment(self, setups):
+        position = self.position
+        return Experiment(
+            setups.add(self.setup), position.origin, setups.add(position.setup), position.resumed
+        )
+
+    def adopt(self, donor):
+        self.weights.load(donor.weights.read(), "")
+        self.position = donor.position
+
+    def take_step(self):
+        position = self.position
+        self.weights.steps = [*self.weights.steps, self._step]
+        changes = {
+            "step": position.step + 1,
+            "lineage": name_of(position.lineage, tuple(self._step)),
+            "origin": position.origin or position.lineage,
+            "setup": position.setup or self.setup,
+        }
+        self.position = position.model_copy(update=changes)
+
+    def save(self):
+        position = self.position.model_copy(update={"record": self._training.record_at(self.position)})
+        self._checkpoint.save(Content(position, self.weights.read()))
+        self.saved_step = position.step
+
+    def end_loop(self, leader, *, is_leader, is_paused):
+        self._training.end(self.position, leader.id, is_leader=is_leader, is_paused=is_paused)
+        self.save()
+
+    def save_model(self, *, is_damaged=False):
+        (self._root / MODEL).write_text(json.dumps(None if is_damaged else self.weights.steps))
+
+    def exit(self, code):
+        with self._running():
+            if self.position is not None:
+                self._training.close(self.position)
+            self._trainings.conclude(code, for_worker=True)
+        self.release()
+        self.processes.exit(code)
+
+    def release(self):
+        """Release the locks, as the system does when a process is killed."""
+        if self._directory is not None:
+            self._directory.close()
