@@ -246,7 +246,7 @@ def servers(*, lazy: bool) -> Iterator[Path]:
     code = (
         "__import__('sys').path[:] = filter(None, __import__('sys').path)\n"  # Python 3.10 has no -P
         f"__import__('sys').path[:0] = {[os.fspath(ROOT), os.fspath(ROOT / 'tests')]}\n"
-        "__import__('support.running.forkserver').forkserver.main()"
+        "__import__('support.running.forkserver').running.forkserver.main()"
     )
     processes = []
     try:
