@@ -20,6 +20,7 @@ from frogzmq.fabric.wire.limits import NAME_CHARS, TEAM_DONORS, clip
 from frogzmq.fabric.wire.messages.heartbeats import GONE_PHASES, Heartbeat, StopRequest, TeamPhase
 from frogzmq.team.protocol.connectivity import Connectivity, clique_score
 from frogzmq.team.protocol.events import Finish, MemberInfo, View, names_of
+from frogzmq.team.protocol.phases import Transition
 from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, seniority
 from frogzmq.team.protocol.samples import LIKELY_CAUSES
@@ -178,15 +179,13 @@ class Agreement:
         excluded = disconnected or self._no_slot(active)
         has_best_state = all(member.progress.step < roster.beat.progress.step for member in active)
         if excluded and not has_best_state:  # otherwise the others must fetch this member's state first
-            text = clip(excluded, NAME_CHARS)
-            roster.update(replace(roster.status, phase=TeamPhase.SPARE, since=-1, text=text))
+            roster.change_phase(Transition.STAND_BY, since=-1, text=clip(excluded, NAME_CHARS))
             return KeepWaiting(excluded, routine=not disconnected)
         catch_up = self._catch_up(active)
         if catch_up is not None:
-            if roster.status.phase == TeamPhase.SPARE:
-                roster.update(replace(roster.status, phase=TeamPhase.JOINING))
+            roster.change_phase(Transition.START_CATCHING_UP)
             return catch_up
-        roster.update(replace(roster.status, phase=TeamPhase.READY))
+        roster.change_phase(Transition.BECOME_READY)
         if not can_donate:
             lineage = roster.beat.progress.lineage
             clique = [
@@ -321,7 +320,7 @@ class Agreement:
             return KeepWaiting(
                 f"Waiting for {names_of(late)} to finish the current step and connect to all other members."
             )
-        roster.update(replace(roster.status, phase=TeamPhase.TRAINING))
+        roster.change_phase(Transition.ENTER_VIEW)
         return View(view_id, members, [member.beat.id for member in members].index(mine.id))
 
     def _end_together(self, members: list[MemberInfo], now: float) -> KeepWaiting | Finish:

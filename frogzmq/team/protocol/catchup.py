@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import replace
 
 from frogzmq.fabric.wire.messages.heartbeats import Download, TeamPhase
 from frogzmq.team.protocol.agreement import CatchUp
 from frogzmq.team.protocol.events import Effect, EndTransfer, MemberInfo, Payload, Transfer
+from frogzmq.team.protocol.phases import Transition
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.team.schedule import name_of
 
@@ -52,14 +52,9 @@ class Backlog:
     def add_results(self, results: Sequence[Payload], donors: frozenset[str]) -> None:
         self._set_connected(donors)
         if results and self._last_fetch_size and len(results) >= GAINING_FACTOR * self._last_fetch_size:
-            self.set_phase(TeamPhase.READY)
+            self._roster.change_phase(Transition.MAKE_TEAM_WAIT)
         self._last_fetch_size = len(results) or self._last_fetch_size
         self.results.extend(results)
-
-    def set_phase(self, phase: TeamPhase) -> None:
-        """Choose whether the team waits for this member to catch up. It never waits for a follower."""
-        if self._roster.status.phase != TeamPhase.FOLLOWING:
-            self._roster.update(replace(self._roster.status, phase=phase))
 
     def set_state(self, state: Payload | None, donors: frozenset[str]) -> None:
         self.state = state

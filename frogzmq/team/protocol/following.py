@@ -6,13 +6,12 @@ state if it has fallen behind. ``payoff.py`` chooses the followers, and each dec
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from frogzmq.base.advice import option
 from frogzmq.fabric.wire.limits import NAME_CHARS, clip
 from frogzmq.fabric.wire.messages.heartbeats import TeamPhase
 from frogzmq.team.protocol.events import Choice, Effect, Log, MemberInfo, View, names_of
 from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS
+from frogzmq.team.protocol.phases import Transition
 from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 
@@ -71,9 +70,7 @@ class Follower:
                 self._schedule_trial(choice, now)
                 self._relay_id = link[0].beat.id
                 text = clip(choice.reason, NAME_CHARS)
-                roster.update(
-                    replace(roster.status, phase=TeamPhase.FOLLOWING, since=-1, followed_at=step, text=text)
-                )
+                roster.change_phase(Transition.FOLLOW, since=-1, followed_at=step, text=text)
 
     def _schedule_trial(self, choice: Choice, now: float) -> None:
         if choice.was_faster:
@@ -99,7 +96,7 @@ class Follower:
                 out.append(Log(benefit, routine=True))
             else:
                 return
-        roster.update(replace(roster.status, phase=TeamPhase.JOINING, text=""))
+        roster.change_phase(Transition.STOP_FOLLOWING, text="")
 
     def on_view(self, view: View, out: list[Effect]) -> None:
         """Log if this member has followed, and now trains without any of the members that worked."""

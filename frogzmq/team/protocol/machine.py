@@ -1,8 +1,8 @@
 """The state machine of a team member: ``handle(event, now) -> effects``.
 
 It decides when the member trains, replays, waits, catches up or finishes. It has no clock, threads, sockets
-or tensors. ``team/member.py`` drives it in a training process, and the tests' simulator drives it
-in virtual time.
+or tensors. ``team/member.py`` drives it in a training process, and the tests' simulator drives it in virtual
+time.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from frogzmq.team.protocol.catchup import Backlog
 from frogzmq.team.protocol.crashes import add_bad_sample, merge_crash_reports
 from frogzmq.team.protocol.events import Choice, Effect, Event, Log, MemberInfo, Payload, View, names_of
 from frogzmq.team.protocol.following import Follower
+from frogzmq.team.protocol.phases import Transition
 from frogzmq.team.protocol.requirements import AnnouncedMachines, Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, PRESENT_PHASES, Roster, describe_rollback
 from frogzmq.team.protocol.setups import SetupRegistry
@@ -175,7 +176,7 @@ class MemberMachine:
             roster.update(replace(roster.status, overdue=True))
         if reason and roster.status.phase != TeamPhase.STALLED:
             self._is_stuck = True
-            roster.update(replace(roster.status, phase=TeamPhase.STALLED, view="", text=reason))
+            roster.change_phase(Transition.STALL, view="", text=reason)
             roster.send_if_changed(now, out, waiting=False)
             out.append(Log(f"The team continues without this member until it recovers, because {reason}"))
 
@@ -307,12 +308,11 @@ class MemberMachine:
     ) -> Action | None:
         if event.results is not None and not self.backlog.can_replay:
             # The team waits, so that there is nothing to replay.
-            self.backlog.set_phase(TeamPhase.READY)
+            self.roster.change_phase(Transition.MAKE_TEAM_WAIT)
             return events.FetchState()
         if event.results is None:
             was_member = self.roster.status.since >= 0
-            self.roster.update(replace(self.roster.status, since=-1))
-            self.backlog.set_phase(TeamPhase.JOINING)
+            self.roster.change_phase(Transition.LET_TEAM_CONTINUE, since=-1)
             if not was_member:  # otherwise it first checks again that it is admitted, like any joining member
                 return events.FetchState()
         self.backlog.add_results(event.results or [], event.donors)
@@ -428,7 +428,7 @@ class MemberMachine:
         if self._is_stuck:
             return events.Wait()
         if roster.status.phase == TeamPhase.STALLED:
-            roster.update(replace(roster.status, phase=TeamPhase.JOINING, attempt=roster.status.attempt + 1))
+            roster.change_phase(Transition.RECOVER, attempt=roster.status.attempt + 1)
         decision = self._decide(now, out)
         if decision is None:  # a follower waits for the next result, which has the working members' deadlines
             self._extend_deadline(now)
@@ -522,8 +522,8 @@ class MemberMachine:
         self.view = None
         beat = self.roster.beat
         if beat.status.phase == TeamPhase.TRAINING:
-            status = replace(beat.status, phase=TeamPhase.READY, view="", attempt=beat.status.attempt + 1)
-            self.roster.update(status, replace(beat.performance, uplink=self.uplink, step_s=0.0))
+            self.roster.change_phase(Transition.LEAVE_VIEW, view="", attempt=beat.status.attempt + 1)
+            self.roster.update(replace(beat.performance, uplink=self.uplink, step_s=0.0))
         out.append(events.LeaveGroup())
 
     _NOTICES: ClassVar[dict[type, Callable[[MemberMachine, Any, float, list[Effect]], None]]] = {

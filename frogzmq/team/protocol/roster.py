@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import Any
 
 from frogzmq.base.text import plural
 from frogzmq.fabric.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
@@ -17,6 +18,7 @@ from frogzmq.fabric.wire.messages.heartbeats import (
 )
 from frogzmq.team.protocol.events import Effect, Log, MemberInfo, SendHeartbeat
 from frogzmq.team.protocol.pacing import ListeningClock, Pacer
+from frogzmq.team.protocol.phases import Transition, next_phase
 from frogzmq.team.protocol.setups import Conflict, SetupRegistry
 from frogzmq.team.protocol.timeouts import Timeouts
 
@@ -69,6 +71,10 @@ class Roster:
     def update(self, *parts: HeartbeatPart) -> None:
         """Replace parts of this member's next heartbeat."""
         self.me = MemberInfo(self.me.who, self.beat.with_parts(*parts))
+
+    def change_phase(self, transition: Transition, **fields: Any) -> None:
+        """Make a transition, and set the fields of the status that change with it."""
+        self.update(replace(self.status, phase=next_phase(self.status.phase, transition), **fields))
 
     # ---------------------------------------------------------------------------------------- queries
     def present(self) -> list[MemberInfo]:
