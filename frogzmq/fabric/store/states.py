@@ -21,7 +21,7 @@ from frogzmq.base.platform import files
 from frogzmq.base.types import DTYPES
 from frogzmq.errors import ConfigError, IntegrityError, WireError
 from frogzmq.fabric.wire.content import ChunkRef, ContentManifest, build_manifest
-from frogzmq.fabric.wire.team import STATE_CHUNK_BYTES, StateManifest, TensorEntry
+from frogzmq.fabric.wire.team import STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
 ReadChunk = Callable[[str], bytes | None]
 """Returns the verified bytes of the chunk with a digest, or None if it is missing or damaged."""
@@ -40,6 +40,8 @@ _SAFETENSORS_DTYPES = {
     **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
 }
 _HEADER_ALIGNMENT = 8
+# A plain state dict's index leaves out the fields that are newer than release 0.12.0, so its digest stays.
+_NEWER_FIELDS = {"position": {"epoch_loss"}}
 
 
 # ------------------------------------------------------------------------------ manifests
@@ -63,7 +65,8 @@ def data_chunks(state: StateManifest) -> list[ChunkRef]:
 
 def index_pieces(state: StateManifest) -> list[bytes]:
     """Return the JSON of a state's manifest, cut into chunks."""
-    text = state.model_dump_json().encode()
+    is_plain = state.position == Position()
+    text = state.model_dump_json(exclude=_NEWER_FIELDS if is_plain else None).encode()
     return [text[at : at + STATE_CHUNK_BYTES] for at in range(0, len(text), STATE_CHUNK_BYTES)]
 
 
