@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from frogzmq.algorithms.replica_sync import keep_in_sync
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
     from frogzmq.backend.rendezvous.init_method import num_nodes_waiting, waiting
+    from frogzmq.client.options import Options
     from frogzmq.errors import (
         ConfigError,
         ContentNotFound,
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
         WireError,
     )
     from frogzmq.fabric.client.client import Client
-    from frogzmq.fabric.client.options import Options
     from frogzmq.fabric.client.progress import stats
     from frogzmq.fabric.client.script_metrics import log
     from frogzmq.team.state.best import BestWeights
@@ -82,7 +82,7 @@ _LAZY_MODULES = {
     "BestWeights": "frogzmq.team.state.best",
     "Checkpoint": "frogzmq.team.state.checkpoint",
     "Client": "frogzmq.fabric.client",
-    "Options": "frogzmq.fabric.client.options",
+    "Options": "frogzmq.client.options",
     "Team": "frogzmq.team.team",
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",

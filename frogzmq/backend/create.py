@@ -15,11 +15,11 @@ from frogzmq.backend.reconfigure import GroupParticipant, acquire_client, unform
 from frogzmq.backend.rendezvous.init_method import departed_job_ranks, leave_job
 from frogzmq.backend.rendezvous.new_group import FormedGroup, Liveness, rendezvous_group
 from frogzmq.backend.torch_version import patch_barrier_and_timeout
+from frogzmq.client.options import options_from
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.lifecycle import summarize_error
-from frogzmq.fabric.client.options import options_from
 from frogzmq.fabric.config import environment, warn_unknown_variables
 from frogzmq.fabric.wire.messages.groups import JoinGroup
 

@@ -1,1 +1,1 @@
-"""An earlier import path that pickles refer to. The code is in ``frogzmq.fabric.client``."""
+"""Holds only ``frogzmq.Options``, whose pickles name this path. The client is ``frogzmq.fabric.client``."""

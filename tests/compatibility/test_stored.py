@@ -118,6 +118,7 @@ dist.destroy_process_group()
     [
         ("variants.pt", [-0.5007207, -0.125, 2.0493445], [-1.81715, -0.7896726, 2.9720044, 3]),
         ("variants-fedf5f8.pt", [-1.4834893, -0.8152842, 0.5734258], [-3.2420442, -2.0120416, 2.1268256, 3]),
+        ("021a9f00/variants.pt", [-1.5057003, -0.8141031, 0.5746179], [-2.8214724, -1.4799566, 1.4968197, 3]),
     ],
 )
 def test_checkpointed_hook_and_diloco_resume_with_the_same_results(
