@@ -45,15 +45,17 @@ ROWS = (
 CHART_ROWS = (
     Row("A small model with DDP, on home internet", 4, "Gloo", "four homes"),
     Row("A team of fast and slow machines, on a LAN*", 4, "DDP with equal batches", "unequal", system="team"),
+    Row(
+        "30 steps in which a machine is killed*", 3, "a restart by torchrun", "killed", "torchrun", "team"
+    ),
     Row("A team of equal machines, on a LAN*", 4, "DDP", "equal", system="team"),
+    Row("Summing a 64 MiB tensor, on a 10 Gbit/s LAN", 2, "Gloo", f"lan {64 << 20}"),
 )
 SUMMARY_ROWS = (
-    Row("A team of which one machine is killed, 30 steps", 3, "`torchrun`", "killed", "torchrun", "team"),
     Row("A team of fast and slow machines", 4, "DDP, tuned batches", "unequal", "gloo:balanced", "team"),
     Row("DDP on home internet", 2, "Gloo", "two homes"),
     Row("DDP with 0.2 MB of gradients, cities 35 ms apart", 3, "Gloo", "bucket views", system="faithful"),
     Row("FSDP with LoRA, 200 Mbit/s", 2, "Gloo", "fsdp", "gloo-tuned"),
-    Row("64 MiB all-reduce, 10 Gbit/s", 2, "Gloo", f"lan {64 << 20}"),
 )
 # `tools/benchmarks/finetune_bench.py` measures these step times. They are from docs/benchmarks.md.
 LORA_GLOO_STEP_S = 3.79
@@ -202,17 +204,18 @@ class Report:
 
     def bars(self) -> dict[str, float]:
         """Return the chart's speedups by label."""
-        lora = "LoRA with the Trainer, on home internet\ncompared with Gloo"
+        lora = "LoRA with the Trainer, on home internet\n4 machines, compared with Gloo"
         bars = {lora: LORA_GLOO_STEP_S / LORA_TEAM_STEP_S}
         for row in self.measured(CHART_ROWS):
-            bars[f"{row.workload}\ncompared with {row.rival}"] = median(self.speedups(row))
+            label = f"{row.workload}\n{row.machines} machines, compared with {row.rival}"
+            bars[label] = median(self.speedups(row))
         return bars
 
     def draw(self, path: Path) -> None:
         from matplotlib.figure import Figure
 
         bars = self.bars()
-        figure = Figure(figsize=(8, 3.3), layout="constrained")
+        figure = Figure(figsize=(8, 4.3), layout="constrained")
         axes = figure.subplots()
         for label, speedup in bars.items():
             axes.barh(label, speedup, height=0.6, color="#7fc4a0" if speedup > 1 else "#e8a87c")
@@ -222,6 +225,6 @@ class Report:
         axes.set_xticks([0, 1, 2], ["0", "1: the same speed", "2"])
         axes.tick_params(axis="y", length=0)
         axes.spines[["top", "right"]].set_visible(False)
-        figure.suptitle("frogzmq's speedup per training step, on four emulated machines", fontweight="bold")
+        figure.suptitle("frogzmq's speedup, on emulated machines", fontweight="bold")
         figure.supxlabel(CHART_NOTE, fontsize="small")
         figure.savefig(path, dpi=110)
