@@ -1,1 +1,1 @@
-"""Training algorithms that reduce communication: quantization, DDP hooks and DiLoCo."""
+"""What trades exactness for less traffic: quantization, DDP's hooks, DiLoCo's math, and ``keep_in_sync``."""

@@ -1,6 +1,8 @@
-"""The ``torch.distributed`` integration: the process group, its collectives and their ``Work`` handles.
+"""The ``torch.distributed`` backend: the process group, its collectives, ``Work`` handles and errors.
 
-Importing this package does not import torch.
+``rendezvous`` has ``init_process_group``, ``new_group``, PyTorch's ``Store`` and torchrun's handler.
+``tensors`` turns tensors into bytes, and copies them to and from GPUs, also for teams. Importing this package
+does not import torch.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Runs the trainers of other libraries as members of a `Team`.
+"""Adapts other libraries' trainers to a `Team`, and loads and merges Transformers models.
 
 Each of the modules `transformers`, `accelerate` and `lightning` needs the library of the same name, and is
-imported on first use. The other modules hold what they have in common.
+imported on first use. `programs` patches unedited programs, for `frogzmq run --team`, `--as-backend` and
+`--sync-output`. The other modules hold what they have in common.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Tools for testing and measuring frogzmq."""
+"""Tests and measures frogzmq: benchmarks, emulated networks, simulated gossip, faults and device checks."""

@@ -23,6 +23,7 @@ from support.running.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.base.platform import polling
 from frogzmq.base.types import Descriptor, OpKind, Order, ReduceOp
+from frogzmq.client.options import Options, options_from
 from frogzmq.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -35,7 +36,6 @@ from frogzmq.errors import (
 from frogzmq.fabric.client import Client, GroupHandle, segments
 from frogzmq.fabric.client.connection import PeerConnection
 from frogzmq.fabric.client.group import COPY_STEP_BYTES
-from frogzmq.fabric.client.options import Options, options_from
 from frogzmq.fabric.core.collectives.group import MAX_WINDOWS_AHEAD
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire import local as w
