@@ -4,6 +4,7 @@ import pytest
 from support.installation.ssh_lab import SshLab
 from support.installation.upgrades import (
     COMMAND_TIMEOUT_S,
+    MIGRATE_AND_FAIL,
     build_of,
     contents,
     find_process,
@@ -41,14 +42,6 @@ STEPS = {
     "install": ("installation.py", "_move", 200),
     "start": ("daemons.py", "Daemons._start", 2),
 }
-MIGRATE_AND_FAIL = """
-def _run(self):
-    for path in [*self._state.glob("worker/jobs/*/job.json"), *self._state.glob("worker/queue/*.json")]:
-        path.write_text('{"format": 99}')
-    (self._state / "worker/queue/migrated.json").write_text("{}")
-    raise RuntimeError("a bug in the new build")
-WorkerProcess.run = _run
-"""
 
 
 def soak(value):

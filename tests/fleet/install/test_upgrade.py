@@ -6,12 +6,16 @@ import subprocess
 
 import pytest
 from support.installation.upgrades import (
+    MIGRATE_AND_FAIL,
     build_of,
+    contents,
     finish,
     frogzmq,
+    package_of,
     pip_install,
     read_until,
     start_frogzmq,
+    state_of,
     wait_for_jobs,
     wait_for_worker,
     worker_of,
@@ -88,6 +92,55 @@ def test_an_upgrade_to_another_protocol_fails_no_job(lab, wheel, next_wheel):
 
     pip_install(laptop, wheel)
     assert "It runs a newer frogzmq" in frogzmq(laptop, "upgrade", code=1)
+
+
+@pytest.mark.table("ssh")
+def test_workers_of_0_12_are_rolled_back_and_upgraded_with_their_queue_and_results(lab, wheel, tmp_path):
+    """That release has another layout, in which ``store`` is a package and ``fleet`` has other modules."""
+    try:
+        released = build_wheel(tmp_path, commit="021a9f00")
+    except subprocess.CalledProcessError:
+        pytest.skip("the clone lacks the history")
+    laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
+    laptop.make_environment("env", released)
+    ws1.use_fake_systemd()
+    for machine in (ws1, ws2):
+        frogzmq(laptop, "add", machine.name, "--python", machine.make_environment("env"))
+
+    def queue(name, machine):
+        options = ["--on", machine.name, "--queue", "--detach", "--job", name, "--output", name]
+        frogzmq(laptop, "run", *options, "plain.py", "quick", name)
+
+    for machine in (ws1, ws2):
+        queue(f"done-{machine.name}", machine)
+    wait_for_jobs(laptop, 2)
+    for machine in (ws1, ws2):
+        frogzmq(machine, "worker", "pause")
+        queue(f"queued-{machine.name}", machine)
+    old = build_of(ws1)
+    queues = {machine: contents(state_of(machine) / "worker/queue") for machine in (ws1, ws2)}
+
+    pip_install(laptop, wheel)
+    worker_main = package_of(laptop) / "fleet/remote/worker/main.py"
+    source = worker_main.read_text()
+    worker_main.write_text(source + MIGRATE_AND_FAIL)
+    for machine in (ws1, ws2):
+        assert "were restored" in frogzmq(laptop, "upgrade", "--on", machine.name, code=1)
+        assert build_of(machine) == old
+        assert contents(state_of(machine) / "worker/queue") == queues[machine] != {}
+        status = frogzmq(machine, "worker", "status")
+        assert "process is running" in status
+        assert "from laptop: finished" in status
+
+    worker_main.write_text(source)
+    assert frogzmq(laptop, "upgrade", "--on", "all").count("Upgraded from 0.12.0") == 2
+
+    for machine in (ws1, ws2):
+        assert build_of(machine) == build_of(laptop)
+        frogzmq(machine, "worker", "resume")
+        for name, protocol in ((f"done-{machine.name}", 25), (f"queued-{machine.name}", PROTOCOL)):
+            frogzmq(laptop, "logs", "-f", name)
+            assert (laptop.home / "project" / name / "protocol").read_text() == str(protocol)
 
 
 @pytest.mark.soak

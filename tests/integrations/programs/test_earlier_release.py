@@ -1,4 +1,4 @@
-"""Runs that release 0.11 has left, with marker files instead of a record, are resumed at their step."""
+"""The runs of earlier releases resume at their step. 0.11 has marker files instead of a record."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ pytestmark = [
     pytest.mark.skipif(not all(map(find_spec, ["transformers", "lightning"])), reason="needs the frameworks"),
 ]
 
-COMMIT = "d2636726"
+RELEASES = {"0.11": "d2636726", "0.12": "021a9f00"}
 RUN = ("run", "train.py")
 RUN_AS_TEAM = ("run", "--team", "train.py")
 
@@ -110,9 +110,14 @@ def import_variables(source):
 
 
 @pytest.fixture(scope="module")
-def old_source(tmp_path_factory):
+def release():
+    return "0.11"
+
+
+@pytest.fixture(scope="module")
+def old_source(release, tmp_path_factory):
     archive = subprocess.run(
-        ["git", "archive", COMMIT, "frogzmq"], cwd=ROOT, capture_output=True, check=False
+        ["git", "archive", RELEASES[release], "frogzmq"], cwd=ROOT, capture_output=True, check=False
     )
     if archive.returncode:
         pytest.skip("needs the repository's history")
@@ -204,3 +209,20 @@ def test_a_job_that_a_worker_restarts_resumes_with_a_plain_train(old, new, tmp_p
     assert new.run(*RUN, **job, **{RESTARTED_VARIABLE: "1"}) == steps_after(step)
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
+
+
+@pytest.mark.table("trainers")
+@pytest.mark.parametrize("release", ["0.12"], scope="module")
+@pytest.mark.parametrize(
+    ("program", "command"),
+    [(TEAM, RUN), (TRAINER, RUN_AS_TEAM), (LIGHTNING, RUN_AS_TEAM)],
+    ids=["team", "trainer", "lightning"],
+)
+def test_a_stopped_run_with_a_record_resumes(old, new, tmp_path, program, command):
+    write_project(tmp_path, program)
+    step = old.run_and_stop(*command)
+    assert not any(tmp_path.rglob("_team/command"))
+    assert new.run(*command) == steps_after(step)
+    assert_complete(tmp_path / "out")
+    assert NEW_RUN not in new.text
+    assert "has changed" not in new.text

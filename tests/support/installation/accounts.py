@@ -19,7 +19,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from support.peers.processes import ROOT
+from support.peers.processes import ROOT, peer_module
 from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq.base.platform import local_socket
@@ -29,7 +29,7 @@ Env = Mapping[str, str]
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
 REPORT_SCRIPT = """
 import json
-from frogzmq.fabric.client import Client
+from frogzmq import Client
 
 client = Client()
 welcome = client.welcome
@@ -37,7 +37,7 @@ print("REPORT", json.dumps({"pid": welcome.pid, "ephemeral": welcome.ephemeral, 
 """
 HOLD_CONNECTION_SCRIPT = """
 import sys
-from frogzmq.fabric.client import Client
+from frogzmq import Client
 
 client = Client()
 print("up", flush=True)
@@ -123,7 +123,7 @@ class Account:
 
     def start_peer(self, env: Env, directory: Path, *arguments: str) -> subprocess.Popen[str]:
         """Start a persistent peer, and wait until it listens in ``directory``."""
-        peer = self.python(env, "-m", "frogzmq.fabric.daemon", *arguments)
+        peer = self.python(env, "-m", peer_module(env), *arguments)
         wait_until(lambda: accepts(directory) or peer.poll() is not None, "the peer to listen")
         assert peer.poll() is None, peer.communicate()[0]
         return peer

@@ -20,6 +20,15 @@ import frogzmq.wire.messages
 pathlib.Path(sys.argv[2]).mkdir(parents=True, exist_ok=True)
 pathlib.Path(sys.argv[2], "protocol").write_text(str(frogzmq.wire.messages.PROTOCOL))
 """
+# Appended to the worker's main module, it damages the records and then fails, as a bad migration would.
+MIGRATE_AND_FAIL = """
+def _run(self):
+    for path in [*self._state.glob("worker/jobs/*/job.json"), *self._state.glob("worker/queue/*.json")]:
+        path.write_text('{"format": 99}')
+    (self._state / "worker/queue/migrated.json").write_text("{}")
+    raise RuntimeError("a bug in the new build")
+WorkerProcess.run = _run
+"""
 
 
 def frogzmq(machine, *arguments, **options):

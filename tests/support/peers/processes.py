@@ -29,6 +29,12 @@ POOL_THREADS = 3
 """For ``Fleet.start(threads=...)``. The peer then uses its thread pool as it would with three cores."""
 
 
+def peer_module(env: Mapping[str, str]) -> str:
+    """Return the module that runs a peer. ``PYTHONPATH`` may name a release before 0.13.0."""
+    is_earlier_layout = Path(env.get("PYTHONPATH", ROOT), "frogzmq/daemon/__main__.py").exists()
+    return "frogzmq.daemon" if is_earlier_layout else "frogzmq.fabric.daemon"
+
+
 @dataclass
 class PeerProcess:
     """A peer process that a ``Fleet`` has started."""
@@ -166,7 +172,7 @@ class Fleet:
         settings.write_text(f'name = "{name or f"machine{number}"}"\n{no_discovery}{config}\n')
         log = self.directory / f"m{number}.log"
         code = f"{before}\nimport sys\nfrom frogzmq.fabric.daemon.main import main\nsys.exit(main())"
-        entry_point = ["-m", "frogzmq.fabric.daemon"] if before == "pass" else ["-c", code]
+        entry_point = ["-m", peer_module(env or {})] if before == "pass" else ["-c", code]
         command = [sys.executable, *SAFE_PATH, *entry_point, "--config", os.fspath(settings)]
         cold = {COLD: "1"} if "frogzmq" in before else {}
         with open(log, "wb") as out:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.installation.accounts import LOOPBACK, Account, accepts, is_running
 from support.peers.local import Local
-from support.peers.processes import ROOT
+from support.peers.processes import ROOT, peer_module
 from support.running.forked import COLD
 from support.running.waiting import wait_until
 
@@ -32,7 +32,7 @@ USER_SERVICE = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/frogz
 SYSTEMCTL = """#!/bin/sh
 echo "$XDG_RUNTIME_DIR $*" >> "$HOME/systemctl.log"
 "{python}" -m frogzmq peer --stop
-PYTHONPATH="{source}" "{python}" -P -m frogzmq.fabric.daemon < /dev/null > /dev/null 2>&1 &
+PYTHONPATH="{source}" "{python}" -P -m {module} < /dev/null > /dev/null 2>&1 &
 """
 
 
@@ -202,7 +202,8 @@ def test_the_user_service_is_restarted_through_systemd(
 ) -> None:
     systemctl = user.root / "systemctl"
     source = ROOT if unit_is_upgraded else old_release["PYTHONPATH"]
-    systemctl.write_text(SYSTEMCTL.format(python=sys.executable, source=source))
+    module = peer_module({"PYTHONPATH": source})
+    systemctl.write_text(SYSTEMCTL.format(python=sys.executable, source=source, module=module))
     systemctl.chmod(0o700)
     user.start_peer(user.login | old_release, user.login_runtime)
     fake_cgroup(monkeypatch, USER_SERVICE)
