@@ -45,9 +45,7 @@ ROWS = (
 CHART_ROWS = (
     Row("A small model with DDP, on home internet", 4, "Gloo", "four homes"),
     Row("A team of fast and slow machines, on a LAN*", 4, "DDP with equal batches", "unequal", system="team"),
-    Row(
-        "30 steps in which a machine is killed*", 3, "a restart by torchrun", "killed", "torchrun", "team"
-    ),
+    Row("30 steps in which a machine is killed*", 3, "a restart by torchrun", "killed", "torchrun", "team"),
     Row("A team of equal machines, on a LAN*", 4, "DDP", "equal", system="team"),
     Row("Summing a 64 MiB tensor, on a 10 Gbit/s LAN", 2, "Gloo", f"lan {64 << 20}"),
 )

@@ -1,1 +1,1 @@
-"""Training in which every step averages the members' gradients, as ``DistributedDataParallel`` does."""
+"""Training in which every step averages the members' gradients, as DDP does, and measures their speeds."""

@@ -1,6 +1,6 @@
 """``Checkpoint``: decides when a team's state is saved, and reports saves that fail.
 
-The files are managed by ``store.checkpoints``, and the writer thread by ``background.py``.
+The files are kept and pruned by ``fabric.store.checkpoints``, and the writer thread by ``background.py``.
 """
 
 from __future__ import annotations
