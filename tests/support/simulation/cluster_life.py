@@ -179,7 +179,7 @@ class PairedCluster(Cluster):
         core = self.peers[name].core
         fixed = ("events", "messages", "_requests", "_handlers")
         sizes = {"held links": len(core.membership.job_peers)}
-        for part in (core.jobs, core.jobs.directory, core.jobs.teams, core.jobs.stops):
+        for part in (core.jobs, core.jobs.commit, core.jobs.directory, core.jobs.teams, core.jobs.stops):
             for attribute, value in vars(part).items():
                 if isinstance(value, (dict, list, set, deque)) and attribute not in fixed:
                     sizes[f"{type(part).__name__}.{attribute}"] = len(value)

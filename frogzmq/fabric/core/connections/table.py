@@ -390,6 +390,10 @@ class PeerTable:
         contact = self.contacts.get(peer)
         return contact.who if contact is not None else None
 
+    def name_of(self, peer: PeerId) -> str:
+        who = self.identity_of(peer)
+        return who.name if who is not None else peer
+
     def snapshot(self, now: float) -> list[dict[str, object]]:
         rows = [contact.row(now) for contact in self.contacts.values()]
         return rows + [seed.row() for seed in self._seeds.values() if seed.peer is None]

@@ -2,11 +2,8 @@
 
 A *participant* is a launcher that represents its ranks, or a single rank without a launcher.
 
-The protocol is two-phase commit. A waiting machine acts as the coordinator if it knows of no waiting machine
-with a lower id. It proposes a round, and every machine in the proposal must vote yes. A yes vote is a
-*promise* that binds the machine until it receives the decision. The vote must be unanimous, so no quorum is
-needed, and a job with two machines works like one with fifty. If the coordinator fails, its decision no
-longer matters, because the round cannot run without it. Two machines that propose at the same time reject
+A waiting machine acts as the coordinator if it knows of no waiting machine with a lower id. It proposes a
+round, on which the machines then vote (see ``commit``). Two machines that propose at the same time reject
 each other's proposals and retry after a random delay.
 
 A round lasts until all of its processes have left. Until then, its machines keep serving their keys of the
@@ -23,12 +20,11 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from blake3 import blake3
-
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.effects import Effect, Send, SendToProcess, Warn
 from frogzmq.fabric.core.events import JobClosed, JobRequestReceived, PeerDown
 from frogzmq.fabric.core.gossip.swim import Membership
+from frogzmq.fabric.core.jobs.commit import Candidates, Promise, TwoPhaseCommit
 from frogzmq.fabric.core.jobs.directory import ACTIVE_STATES, JobDirectory, MergeResult
 from frogzmq.fabric.core.jobs.heartbeats import HeartbeatRelay
 from frogzmq.fabric.core.jobs.kv_store import KeyValueStore
@@ -56,7 +52,6 @@ from frogzmq.fabric.wire.messages.jobs import (
     ParticipantGone,
     ParticipantState,
     RoundDecide,
-    RoundParticipant,
     RoundPropose,
     RoundVote,
 )
@@ -69,8 +64,6 @@ from frogzmq.fabric.wire.messages.key_value import (
 )
 from frogzmq.fabric.wire.messages.stopping import TeamMemberLeft, TeamStop, TeamStopRequest, WorkerStopRequest
 
-RETRANSMIT_INTERVAL_S = 1.0  # for proposals and votes
-VOTE_TIMEOUT_S = 8.0  # how long the coordinator waits for all votes
 RETRY_DELAY_RANGE_S = (0.1, 0.6)  # bounds of the random delay before proposing again after an aborted round
 CLOSE_TIMEOUT_S = 5.0  # how long a process that joins a closed job waits for the job's old processes to exit
 # A waiting process periodically receives a status message (`JobNote`) that says which machines are missing.
@@ -82,29 +75,6 @@ PUSH_FANOUT = 32
 FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 
 AddPeer = Callable[[Identity, float, list[Effect]], None]
-# (machine, participant) for the participants that could start a round
-Candidates = list[tuple[PeerId, Participant]]
-
-
-@dataclass(slots=True)
-class Proposal:
-    """A round that this machine has proposed as coordinator, and the yes votes received so far."""
-
-    message: RoundPropose
-    deadline: float
-    retransmit_at: float
-    yes_votes: set[PeerId] = field(default_factory=set)
-
-
-@dataclass(slots=True)
-class Promise:
-    """A proposed round that this machine has voted for. The ``coordinator`` makes the decision."""
-
-    message: RoundPropose
-    coordinator: PeerId
-    retransmit_at: float
-    # Captured at the time of the vote, because a participant may have left by the time that the round starts.
-    participants: list[RoundParticipant]
 
 
 @dataclass(slots=True)
@@ -221,9 +191,10 @@ class Jobs:
         self.stops = StopRelay(self.directory, self.peers, self.participants, add_peer)
         # By job: the local processes that have left a round that is still running or being decided.
         self.departed: dict[str, list[Participant]] = {}
-        self.proposals: dict[str, Proposal] = {}
-        self.promises: dict[str, Promise] = {}
         self.rounds: dict[str, Round] = {}
+        self.commit = TwoPhaseCommit(
+            self.directory, self.peers, self.participants, self.rounds, self._start_round, self._retry_round
+        )
         self.deadline = math.inf
         self._rng = rng
         self._last_change: dict[str, tuple[frozenset[tuple[PeerId, int]], float]] = {}
@@ -233,7 +204,6 @@ class Jobs:
         # by job: the earliest time to propose after an aborted round
         self._next_proposal_at: dict[str, float] = {}
         self._recheck_at: dict[str, float] = {}  # by job
-        self._rounds_proposed = 0
         self._overflow_reported = 0
         self._warn_at = -math.inf
         # Starts at a random value, so that the ids differ from those used before a restart of the peer.
@@ -255,9 +225,9 @@ class Jobs:
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             JobRecordMessage: self._on_row,
-            RoundPropose: self._on_propose,
-            RoundVote: self._on_vote,
-            RoundDecide: self._on_decide,
+            RoundPropose: self.commit.on_propose,
+            RoundVote: self.commit.on_vote,
+            RoundDecide: self.commit.on_decide,
             RemoteKeyValueRequest: self._on_remote_key_value,
             RemoteKeyValueReply: self._on_key_value_reply,
             TeamHeartbeat: self.teams.on_remote_heartbeat,
@@ -502,7 +472,7 @@ class Jobs:
         kept = [
             participant
             for participant in departed
-            if participant.round in self.rounds or participant.round in self.promises
+            if participant.round in self.rounds or participant.round in self.commit.promises
         ]
         if kept:
             self.departed[job] = kept
@@ -595,7 +565,7 @@ class Jobs:
                 del self.participants[participant.conn]
                 self._publish(job, now, out)
 
-    # ------------------------------------------------- two-phase commit: the coordinator
+    # ---------------------------------------------------- proposing and starting rounds
     def _maybe_propose(self, job: str, now: float, out: list[Effect]) -> None:
         """Propose a round if enough participants are waiting and this machine is the coordinator."""
         # An excluded machine skips this check, so that it reports its exclusion instead of a rank conflict.
@@ -643,143 +613,31 @@ class Jobs:
         self._propose(job, assign_node_ranks(waiting[: join.max_size], names), now, out)
 
     def _propose(self, job: str, order: Candidates, now: float, out: list[Effect]) -> None:
-        self._rounds_proposed += 1
-        seed = f"{self.me.instance} {self._rounds_proposed}".encode()
-        peers = list(dict.fromkeys(peer for peer, _ in order))
-        entries = [(peers.index(peer), participant.id, participant.num_ranks) for peer, participant in order]
-        round_id = blake3(seed, derive_key_context="frogzmq 2026 v1 round").hexdigest(16)
-        message = RoundPropose(job=job, round=round_id, peers=peers, participants=entries)
-        if len(peers) > limits.ROUND_PEERS or self._objection(message):
+        if not self.commit.propose(job, order, now, out):
             self._postpone(job, now)
-            return
-        self.proposals[message.round] = Proposal(message, now + VOTE_TIMEOUT_S, now + RETRANSMIT_INTERVAL_S)
-        out.extend(Send(peer, message) for peer in peers if peer != self.id)
-        self._on_propose(self.id, message, now, out)
 
     def _postpone(self, job: str, now: float) -> None:
         self._next_proposal_at[job] = self._recheck_at[job] = now + self._rng.uniform(*RETRY_DELAY_RANGE_S)
 
-    def _on_vote(self, voter: PeerId, vote: RoundVote, now: float, out: list[Effect]) -> None:
-        """Count a vote. A yes vote that arrives after the decision is answered with that decision."""
-        proposal = self.proposals.get(vote.round)
-        if proposal is None:
-            if vote.yes:
-                commit = vote.round in self.rounds
-                out.append(Send(voter, RoundDecide(job=vote.job, round=vote.round, commit=commit)))
-        elif not vote.yes:
-            self._decide(proposal, False, now, out)
-        elif voter in proposal.message.peers:
-            proposal.yes_votes.add(voter)
-            if len(proposal.yes_votes) == len(proposal.message.peers):
-                self._decide(proposal, True, now, out)
-
-    def _decide(self, proposal: Proposal, commit: bool, now: float, out: list[Effect]) -> None:
-        message = proposal.message
-        del self.proposals[message.round]
-        decision = RoundDecide(job=message.job, round=message.round, commit=commit)
-        out.extend(Send(peer, decision) for peer in message.peers if peer != self.id)
-        if not commit:
-            self._postpone(message.job, now)
-        self._on_decide(self.id, decision, now, out)
-
-    # ------------------------------------------- two-phase commit: every machine in the round
-    def _on_propose(self, peer: PeerId, message: RoundPropose, now: float, out: list[Effect]) -> None:
-        reason = "" if message.round in self.rounds else self._objection(message)
-        vote = RoundVote(job=message.job, round=message.round, yes=not reason, text=reason)
-        if not reason and message.round not in self.rounds:
-            self.promises[message.round] = Promise(
-                message, peer, now + RETRANSMIT_INTERVAL_S, self._round_participants(message)
-            )
-            for participant in self._included_participants(message):
-                participant.promised_round = message.round
-        if peer == self.id:
-            self._on_vote(peer, vote, now, out)
-        else:
-            out.append(Send(peer, vote))
-
-    def _included_participants(self, message: RoundPropose) -> list[LocalParticipant]:
-        """Return the local participants that a proposal includes."""
-        ids = {
-            participant_id
-            for index, participant_id, _ in message.participants
-            if message.peers[index] == self.id
-        }
-        return [participant for participant in self.participants.values() if participant.id in ids]
-
-    def _objection(self, message: RoundPropose) -> str:
-        """Return the reason why this machine votes against a proposal, or an empty string to vote for it."""
-        rows = self.directory.eligible_records(message.job)
-        if self.id not in message.peers or any(n >= len(message.peers) for n, _, _ in message.participants):
-            return f"{self.me.name} is not part of the proposed round"
-        for index, participant_id, _ in message.participants:
-            peer = message.peers[index]
-            entries = rows[peer].participants if peer in rows else []
-            states = [entry.state for entry in entries if entry.id == participant_id]
-            if not states or states[0] != ParticipantState.WAITING:
-                return f"{self.me.name} does not know yet that {self._name(peer)} is waiting"
-            if peer != self.id and not self.peers.is_up(peer):
-                return f"{self.me.name} cannot reach {self._name(peer)} yet"
-        included = self._included_participants(message)
-        num_local = sum(message.peers[index] == self.id for index, _, _ in message.participants)
-        if len(included) != num_local or any(
-            participant.round or participant.promised_round not in ("", message.round)
-            for participant in included
-        ):
-            return f"{self.me.name} is already committed to another round"
-        return ""
-
-    def _name(self, peer: PeerId) -> str:
-        machine = self.peers.identity_of(peer)
-        return machine.name if machine is not None else peer
-
-    def _round_participants(self, message: RoundPropose) -> list[RoundParticipant]:
-        """Build the list of a round's participants that is sent to the local processes."""
-        rows = self.directory.eligible_records(message.job)
-        participants = []
-        for index, participant_id, num_ranks in message.participants:
-            row = rows[message.peers[index]]
-            machine = row.who
-            pid = next(
-                participant.pid for participant in row.participants if participant.id == participant_id
-            )
-            address = machine.endpoints[0] if machine.endpoints else machine.local_endpoint
-            participants.append(
-                RoundParticipant(
-                    peer=machine.peer, name=machine.name, address=address, num_ranks=num_ranks, pid=pid
-                )
-            )
-        return participants
-
-    def _on_decide(self, peer: PeerId, decision: RoundDecide, now: float, out: list[Effect]) -> None:
-        promise = self.promises.get(decision.round)
-        if promise is not None and promise.coordinator == peer:
-            if decision.commit:
-                self._start_round(promise, now, out)
-            else:
-                self._abort_round(promise, now, out)
-
-    def _abort_round(self, promise: Promise, now: float, out: list[Effect]) -> None:
-        """Abort a proposed round, so that its local participants wait for another one."""
-        message = promise.message
-        del self.promises[message.round]
-        for participant in self._included_participants(message):
-            participant.promised_round = ""
-        self._prune_departed(message.job)
-        self._maybe_propose(message.job, now, out)
+    def _retry_round(self, promise: Promise, now: float, out: list[Effect]) -> None:
+        """Let the local participants of an aborted round wait for another one."""
+        job = promise.message.job
+        if promise.coordinator == self.id:
+            self._postpone(job, now)
+        self._prune_departed(job)
+        self._maybe_propose(job, now, out)
 
     def _start_round(self, promise: Promise, now: float, out: list[Effect]) -> None:
-        """Commit a proposed round: create its store and notify its local participants."""
+        """Create a committed round's store and notify its local participants."""
         message = promise.message
-        del self.promises[message.round]
-        round_ = Round(message, KeyValueStore(message.round, self.id, message.peers, self._name))
+        round_ = Round(message, KeyValueStore(message.round, self.id, message.peers, self.peers.name_of))
         self.rounds[message.round] = round_
-        included = {participant.id: participant for participant in self._included_participants(message)}
+        local = {participant.id: participant for participant in self.participants.values()}
         for node_rank, (index, participant_id, _) in enumerate(message.participants):
-            participant = included.get(participant_id) if message.peers[index] == self.id else None
+            participant = local.get(participant_id) if message.peers[index] == self.id else None
             if participant is not None:
                 participant.state = ParticipantState.RUNNING
                 participant.round = message.round
-                participant.promised_round = ""
                 # The previous run's processes have all left, so a later request to close refers to this run.
                 participant.ignore_close_until = 0.0
                 round_.conns[node_rank] = participant.conn
@@ -798,9 +656,7 @@ class Jobs:
     def _on_remote_key_value(
         self, peer: PeerId, request: RemoteKeyValueRequest, now: float, out: list[Effect]
     ) -> None:
-        promise = self.promises.get(request.round)
-        if promise is not None and peer in promise.message.peers:
-            self._start_round(promise, now, out)  # a store request proves that the round was committed
+        self.commit.on_store_request(peer, request.round, now, out)
         round_ = self.rounds.get(request.round)
         if round_ is not None:
             round_.store.on_request(peer, request, now, out)
@@ -860,10 +716,7 @@ class Jobs:
         peer = down.peer
         self.directory.link_down(peer)
         self.teams.peer_down(peer, down.reason, now, out)
-        for proposal in [p for p in self.proposals.values() if peer in p.message.peers]:
-            self._decide(proposal, False, now, out)
-        for promise in [p for p in self.promises.values() if p.coordinator == peer]:
-            self._abort_round(promise, now, out)
+        self.commit.peer_down(peer, now, out)
         for round_ in [r for r in self.rounds.values() if peer in r.message.peers]:
             round_.store.peer_down(peer, down.reason, out)
         for job in dict.fromkeys(round_.message.job for round_ in self.rounds.values()):
@@ -881,31 +734,14 @@ class Jobs:
             self._maybe_propose_all(now, out)
         if now >= self.teams.deadline:
             self.teams.report_missing_heartbeats(now, out)
-        self._tick_rounds(now, out)
+        self.commit.tick(now, out)
+        for job in [job for job, recheck_at in self._recheck_at.items() if now >= recheck_at]:
+            del self._recheck_at[job]
+            self._maybe_propose(job, now, out)
         for participant in self._undecided_participants():
             if now >= min(participant.deadline, participant.next_note_at):
                 self._tick_waiting(participant, now, out)
         self._update_deadline()
-
-    def _tick_rounds(self, now: float, out: list[Effect]) -> None:
-        """Abort timed-out proposals, retransmit proposals and votes, and recheck the jobs that are due."""
-        for proposal in list(self.proposals.values()):
-            if now >= proposal.deadline:
-                self._decide(proposal, False, now, out)
-            elif now >= proposal.retransmit_at:
-                proposal.retransmit_at = now + RETRANSMIT_INTERVAL_S
-                voted = {self.id, *proposal.yes_votes}
-                out.extend(
-                    Send(peer, proposal.message) for peer in proposal.message.peers if peer not in voted
-                )
-        for promise in self.promises.values():
-            if now >= promise.retransmit_at and promise.coordinator != self.id:
-                promise.retransmit_at = now + RETRANSMIT_INTERVAL_S
-                vote = RoundVote(job=promise.message.job, round=promise.message.round, yes=True, text="")
-                out.append(Send(promise.coordinator, vote))
-        for job in [job for job, recheck_at in self._recheck_at.items() if now >= recheck_at]:
-            del self._recheck_at[job]
-            self._maybe_propose(job, now, out)
 
     def _undecided_participants(self) -> list[LocalParticipant]:
         return [participant for participant in self.participants.values() if participant.is_undecided]
@@ -941,12 +777,9 @@ class Jobs:
 
     def _update_deadline(self) -> None:
         """Recompute ``deadline``. It is cached because the driver reads it after every event."""
-        times = [self.directory.deadline, self.teams.deadline, *self._recheck_at.values()]
+        times = [self.directory.deadline, self.teams.deadline, self.commit.deadline]
+        times += self._recheck_at.values()
         times += [round_.store.deadline for round_ in self.rounds.values()]
-        times += [min(proposal.deadline, proposal.retransmit_at) for proposal in self.proposals.values()]
-        times += [
-            promise.retransmit_at for promise in self.promises.values() if promise.coordinator != self.id
-        ]
         times += [
             min(participant.next_note_at, participant.deadline)
             for participant in self._undecided_participants()

@@ -220,7 +220,7 @@ def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
         for peer in jobs.peers.values()
         if peer is not member and peer.id != min(other.id for other in jobs.peers.values())
     )
-    jobs.world.run(lambda: bool(member.core.jobs.promises), limit_s=10)
+    jobs.world.run(lambda: bool(member.core.jobs.commit.promises), limit_s=10)
     member.core.jobs.peer_down(PeerDown(lost.id, "silent"), jobs.world.now, [])
     jobs.world.run(lambda: jobs.formed(member.name) is not None, limit_s=10)
     messages = jobs.messages[member.name, 1]
