@@ -263,9 +263,9 @@ def test_relays_are_tried_a_few_at_a_time_until_all_have_had_a_turn(count):
     relays = [Contact(who, State.UP, endpoint=who.endpoints[0]) for who in machines(count)]
     target = Contact(identity(99, "target"))
     tried = set()
-    for target.passes in (1, 2):
+    for target.dialing.passes in (1, 2):
         dialer.Dialer(ME, CoreSettings(), Random(1)).begin_pass(target, relays, 0.0)
-        relayed = [endpoint for endpoint in target.fallbacks if endpoint.startswith(RELAY_SCHEME)]
+        relayed = [endpoint for endpoint in target.dialing.fallbacks if endpoint.startswith(RELAY_SCHEME)]
         assert len(relayed) == dialer.RELAYS_PER_PASS
         tried.update(relayed)
     assert len(tried) == count
@@ -280,8 +280,8 @@ def test_better_paths_are_sought_for_a_bounded_number_of_machines_at_once(count)
     for contact in contacts:
         contact.rtt.sample(0.1)
         search._start_search(contact, 0.0)
-    assert sum(len(contact.trials) for contact in contacts) == dialer.MAX_OPEN_TRIALS
-    assert all(contact.search_at < math.inf for contact in contacts)
+    assert sum(len(contact.search.trials) for contact in contacts) == dialer.MAX_OPEN_TRIALS
+    assert all(contact.search.start_at < math.inf for contact in contacts)
 
 
 def measure_distances(core, now):

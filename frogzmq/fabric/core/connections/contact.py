@@ -163,6 +163,23 @@ class Attempt:
 
 
 @dataclass(slots=True)
+class Dialing:
+    """The progress of ``dialer.Dialer`` with one peer. An attempt that gets a Welcome becomes the link."""
+
+    attempts: dict[str, Attempt] = field(default_factory=dict)  # by endpoint
+    next_attempt_at: float = math.inf  # when to dial the next address, even if attempts are still pending
+    queue: list[str] = field(default_factory=list)  # addresses left in this pass, best first
+    fallbacks: list[str] = field(default_factory=list)  # inbound and relayed routes, tried after the queue
+    pass_at: float = -math.inf  # when the last pass began
+    passes: int = 0  # passes that have failed so far
+    auth_failures: int = 0  # consecutive passes in which authentication failed
+    errors: dict[str, LinkFailure] = field(default_factory=dict)  # by address, since ``Contact.since``
+    replace_at: float = -math.inf  # earliest time to dial another replacement for a silent link
+    stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
+    inbound_streak: int = 0  # consecutive replacement passes with inbound traffic from the peer
+
+
+@dataclass(slots=True)
 class PathTrial:
     """A trial connection that is compared with the current link. See ``dialer.PathSearch``."""
 
@@ -175,6 +192,17 @@ class PathTrial:
 
 
 @dataclass(slots=True)
+class Search:
+    """The progress of ``dialer.PathSearch`` with one peer."""
+
+    trials: dict[str, PathTrial] = field(default_factory=dict)  # paths that may be better
+    start_at: float = math.inf  # time of the next search
+    interval_s: float = 0.0  # delay from that search to the following one
+    linked_at: float = -math.inf  # when the current link was established
+    unresponsive: set[str] = field(default_factory=set)  # addresses that failed in a search
+
+
+@dataclass(slots=True)
 class Contact:
     """Everything that this peer knows about one other peer."""
 
@@ -182,37 +210,21 @@ class Contact:
     state: State = State.DOWN
     epoch: int = 0  # increases with each connection or reconnection
     endpoint: str = ""  # the link in use; empty if there is none
-    attempts: dict[str, Attempt] = field(default_factory=dict)
-    """Concurrent connection attempts, by endpoint.
-
-    The first to receive a Welcome becomes the link, replacing a silent link if there is one.
-    """
-    trials: dict[str, PathTrial] = field(default_factory=dict)  # paths that may be better
-    search_at: float = math.inf  # time of the next search for a better path
-    search_interval_s: float = 0.0  # delay from that search to the following one
-    linked_at: float = -math.inf  # when the current link was established
+    dialing: Dialing = field(default_factory=Dialing)
+    search: Search = field(default_factory=Search)
     path_reason: str = ""  # why the current path was preferred over others
-    unresponsive: set[str] = field(default_factory=set)  # addresses that failed in a path search
     bandwidths: dict[str, BandwidthEstimate] = field(default_factory=dict)
     """Throughput while saturated, by address."""
-    next_attempt_at: float = math.inf  # when to dial the next address, even if attempts are still pending
     deadline: float = math.inf  # when to redial, or in state LOST when to declare the peer failed
     idle: bool = False  # no job needs the peer, so it is rarely pinged and gossip decides if it is alive
     relaying: bool = False  # only relayed connections need the peer; it is monitored as if a job did
     relayed_at: float = -math.inf  # time of the last relayed traffic
     rehello_pending: bool = False
     """Whether a Hello sent after a reconnect is unanswered. The next Welcome then starts a new epoch."""
-    queue: list[str] = field(default_factory=list)  # addresses left in this pass, best first
-    fallbacks: list[str] = field(default_factory=list)
-    """Inbound and relayed routes, which are tried after all addresses have failed."""
-    passes: int = 0  # dialing passes that have failed so far
-    auth_failures: int = 0  # consecutive passes in which authentication failed
-    dial_errors: dict[str, LinkFailure] = field(default_factory=dict)  # by address, since ``since``
     seeds: dict[str, str] = field(default_factory=dict)
     """Configured addresses that lead to this peer, each with its key."""
     persistent: bool = False  # the peer is a known host, so it is dialed whether or not a job needs it
     since: float = 0.0  # when the current dialing or downtime began
-    pass_at: float = -math.inf  # when the last dialing pass began
     reason: str = ""  # why the peer is lost or down
     other_protocol: int | None = None  # its protocol version, if that prevents a link
     mismatch_at: float = -math.inf  # when it last used ``other_protocol``
@@ -221,9 +233,6 @@ class Contact:
     last_seen: float = -math.inf  # when anything last arrived from it
     link_active_at: float = -math.inf  # when the outbound link last delivered a reply or chunk data
     reply_by: float = math.inf  # an idle link that is being checked is closed unless it replies by then
-    replace_at: float = -math.inf  # earliest time to dial another replacement for a silent link
-    stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
-    inbound_streak: int = 0  # consecutive replacement passes with inbound traffic from the peer
     inbound_at: float = -math.inf  # when anything last arrived on the connection that the other peer opened
     ping_at: float = math.inf
     pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
@@ -241,13 +250,13 @@ class Contact:
     @property
     def is_disconnected(self) -> bool:
         """Whether there is neither a link nor a connection attempt."""
-        return not self.endpoint and not self.attempts
+        return not self.endpoint and not self.dialing.attempts
 
     @property
     def next_deadline(self) -> float:
         """The next time at which an attempt expires or starts, or the current wait ends."""
-        deadlines = [attempt.deadline for attempt in self.attempts.values()]
-        return min(self.deadline, self.next_attempt_at, *deadlines)
+        deadlines = [attempt.deadline for attempt in self.dialing.attempts.values()]
+        return min(self.deadline, self.dialing.next_attempt_at, *deadlines)
 
     def has_inbound(self, now: float, timeout_s: float) -> bool:
         """Whether the peer's own outbound connection was active within ``timeout_s``, so it can be used."""
@@ -314,7 +323,7 @@ class Contact:
         others = {address for address in (*self.who.endpoints, *self.seeds) if address != current_address}
         if self.path_reason or not others:
             return self.path_reason or "its only address"
-        if others <= self.unresponsive:
+        if others <= self.search.unresponsive:
             return "the only address that responds"
         return "the first address that responded"
 
@@ -332,7 +341,7 @@ class Contact:
             "state": str(self.state),
             "configured": self.is_configured,
             "epoch": self.epoch,
-            "endpoint": address_of(self.endpoint or next(iter(self.attempts), "")),
+            "endpoint": address_of(self.endpoint or next(iter(self.dialing.attempts), "")),
             "way": route_type_of(self.endpoint),
             "why": self.route_explanation,
             "rtt_s": self.rtt.smoothed if self.rtt.smoothed >= 0 else None,
@@ -341,7 +350,7 @@ class Contact:
             "heard_s_ago": now - self.last_seen if self.last_seen > -math.inf else None,
             "reason": self.reason,
             "other_protocol": self.other_protocol,
-            "tried": {address: error.reason for address, error in self.dial_errors.items()},
+            "tried": {address: error.reason for address, error in self.dialing.errors.items()},
             "sent_bytes_per_s": self.sent.rate(now),
             "received_bytes_per_s": self.received.rate(now),
             "sent_peak_bytes_per_s": self.sent.peak,
@@ -432,12 +441,12 @@ def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
     waited = f"{now - contact.since:.1f} s"
     outbound = f"{me.name} -> {who.name}"
     inbound = f"{who.name} -> {me.name}"
-    if not contact.dial_errors:
+    if not contact.dialing.errors:
         return (
             f"peer {describe_peer(who)} has no address that {me.name} can connect to ({outbound}), and no "
             f"connection from it arrived in {waited} ({inbound}): set `advertise` in its configuration"
         )
-    errors = "; ".join(f"{endpoint}: {error.reason}" for endpoint, error in contact.dial_errors.items())
+    errors = "; ".join(f"{endpoint}: {error.reason}" for endpoint, error in contact.dialing.errors.items())
     diagnosis = (
         f"It was last seen on its own connection {now - contact.inbound_at:.1f} s ago, so only the outbound "
         "direction is blocked"

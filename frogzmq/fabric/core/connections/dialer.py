@@ -87,29 +87,31 @@ class Dialer:
         because two machines that switched to each other's connections at the same moment would both
         disconnect. Returns False if the pass has already failed.
         """
-        contact.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
-        contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
-        contact.pass_at = now
+        dialing = contact.dialing
+        dialing.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
+        dialing.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
+        dialing.pass_at = now
         contact.deadline = math.inf
-        contact.fallbacks = [INBOUND_SCHEME + contact.peer, *self._relay_endpoints(contact, others)]
+        dialing.fallbacks = [INBOUND_SCHEME + contact.peer, *self._relay_endpoints(contact, others)]
         # After a failed pass, try the inbound connection first. The exception is a pass in which every
         # address refused the connection: the peer may just have started late, and a refusal takes no time.
-        errors = contact.dial_errors.items()
+        errors = dialing.errors.items()
         refused = {endpoint for endpoint, error in errors if error.fault == LinkFault.REFUSED}
-        all_refused = refused.issuperset(contact.queue)
-        addresses_failed = contact.passes and not contact.auth_failures and not all_refused
+        all_refused = refused.issuperset(dialing.queue)
+        addresses_failed = dialing.passes and not dialing.auth_failures and not all_refused
         if addresses_failed and contact.has_inbound(now, self.settings.slow_after_s):
-            contact.queue.insert(0, contact.fallbacks.pop(0))
+            dialing.queue.insert(0, dialing.fallbacks.pop(0))
         return self.dial_next(contact, now)
 
     def dial_next(self, contact: Contact, now: float) -> bool:
         """Dial the next address, even if attempts are pending. Returns False if the pass has failed."""
+        dialing = contact.dialing
         keys = dict(contact.candidates(self.me))
-        while contact.queue or (contact.fallbacks and not contact.attempts):
-            if not contact.queue:
-                contact.queue = contact.fallbacks
-                contact.fallbacks = []
-            endpoint = contact.queue.pop(0)
+        while dialing.queue or (dialing.fallbacks and not dialing.attempts):
+            if not dialing.queue:
+                dialing.queue = dialing.fallbacks
+                dialing.fallbacks = []
+            endpoint = dialing.queue.pop(0)
             owner = self.links.get(endpoint)
             if endpoint.startswith(INBOUND_SCHEME):
                 if not contact.has_inbound(now, self.settings.silent_dead_after_s):
@@ -118,15 +120,15 @@ class Dialer:
                 keys[endpoint] = contact.who.key
             elif owner is not None or endpoint not in keys:
                 owner_name = describe_peer(owner.who) if isinstance(owner, Contact) else "a configured peer"
-                contact.dial_errors[endpoint] = LinkFailure(f"already in use for {owner_name}")
+                dialing.errors[endpoint] = LinkFailure(f"already in use for {owner_name}")
                 continue
-            timeout_factor = min(contact.passes + 1, MAX_TIMEOUT_FACTOR)
-            contact.attempts[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
-            contact.next_attempt_at = now + STAGGER_S if contact.queue else math.inf
+            timeout_factor = min(dialing.passes + 1, MAX_TIMEOUT_FACTOR)
+            dialing.attempts[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
+            dialing.next_attempt_at = now + STAGGER_S if dialing.queue else math.inf
             self.dial(contact, endpoint, keys.get(endpoint, ""))
             return True
-        contact.next_attempt_at = math.inf
-        return bool(contact.attempts)
+        dialing.next_attempt_at = math.inf
+        return bool(dialing.attempts)
 
     @staticmethod
     def _relay_endpoints(contact: Contact, others: Iterable[Contact]) -> list[str]:
@@ -135,7 +137,7 @@ class Dialer:
         The first pass uses no relay, so that a slow direct path gets a second chance before a detour is
         chosen.
         """
-        if not contact.passes:
+        if not contact.dialing.passes:
             return []
         relays = [
             other
@@ -145,7 +147,7 @@ class Dialer:
             and not other.endpoint.startswith(RELAY_SCHEME)
         ]
         relays.sort(key=lambda other: other.rtt.smoothed)
-        first = contact.passes * RELAYS_PER_PASS % max(len(relays), 1)
+        first = contact.dialing.passes * RELAYS_PER_PASS % max(len(relays), 1)
         return [
             f"{RELAY_SCHEME}{other.peer}/{contact.peer}"
             for other in (relays[first:] + relays[:first])[:RELAYS_PER_PASS]
@@ -153,13 +155,13 @@ class Dialer:
 
     def backoff_after_pass(self, contact: Contact) -> float:
         """Return the delay in seconds before redialing a peer after a failed pass."""
-        if any(error.fault in AUTH_FAULTS for error in contact.dial_errors.values()):
+        if any(error.fault in AUTH_FAULTS for error in contact.dialing.errors.values()):
             # The key becomes authorized only if a user acts or the job also starts on that machine. Make at
             # most 6 attempts per minute.
-            contact.auth_failures += 1
-            delay = AUTH_REDIAL_S * AUTH_BACKOFF_FACTOR ** min(contact.auth_failures - 1, 16)
+            contact.dialing.auth_failures += 1
+            delay = AUTH_REDIAL_S * AUTH_BACKOFF_FACTOR ** min(contact.dialing.auth_failures - 1, 16)
             return min(delay, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
-        return self.backoff(contact.passes, eager=contact.state == State.DIALING)
+        return self.backoff(contact.dialing.passes, eager=contact.state == State.DIALING)
 
     def backoff(self, passes: int, *, eager: bool = False) -> float:
         """Return an exponential backoff in seconds, with jitter so that peers do not dial in lockstep."""
@@ -171,12 +173,12 @@ class Dialer:
         return min(longest, first * float(2 ** min(passes, 16))) * self._rng.uniform(0.8, 1.0)
 
     def drop_attempts(self, contact: Contact) -> None:
-        for endpoint in contact.attempts:
+        for endpoint in contact.dialing.attempts:
             self.disconnect(endpoint)
-        contact.attempts.clear()
-        contact.queue = []
-        contact.fallbacks = []
-        contact.next_attempt_at = math.inf
+        contact.dialing.attempts.clear()
+        contact.dialing.queue = []
+        contact.dialing.fallbacks = []
+        contact.dialing.next_attempt_at = math.inf
 
     # ------------------------------------------------------ replacing a silent link
     # After an outage, TCP waits about as long as the outage lasted before it retransmits. New connections are
@@ -186,18 +188,19 @@ class Dialer:
 
     def cancel_replacement(self, contact: Contact) -> None:
         """Keep the contact's current link and cancel any attempts to replace it."""
-        contact.stale = False
-        if contact.attempts:
+        contact.dialing.stale = False
+        if contact.dialing.attempts:
             self.drop_attempts(contact)
-            contact.dial_errors.clear()
-        contact.passes = 0
+            contact.dialing.errors.clear()
+        contact.dialing.passes = 0
 
     def replacement_due(self, contact: Contact) -> float:
         """Return when to dial the next replacement for the link."""
         if address_of(contact.endpoint) == contact.who.local_endpoint:
             return math.inf  # a loopback connection cannot have an outage
-        silent_at = contact.link_active_at + self.settings.slow_after_s
-        return contact.replace_at if contact.stale else max(silent_at, contact.replace_at)
+        if contact.dialing.stale:
+            return contact.dialing.replace_at
+        return max(contact.link_active_at + self.settings.slow_after_s, contact.dialing.replace_at)
 
     def dial_replacements(self, contact: Contact, now: float) -> None:
         """Dial the silent link's address and a rotating subset of the other addresses.
@@ -205,9 +208,10 @@ class Dialer:
         If no address responds but the peer keeps sending on the connection that it opened, that inbound
         connection is tried too.
         """
-        contact.replace_at = now + REPLACE_INTERVAL_S * (1 + contact.passes // MAX_REPLACE_PASSES)
-        contact.stale = True
-        if contact.passes >= MAX_REPLACE_PASSES and now < contact.link_active_at + self.settings.slow_after_s:
+        dialing = contact.dialing
+        dialing.replace_at = now + REPLACE_INTERVAL_S * (1 + dialing.passes // MAX_REPLACE_PASSES)
+        dialing.stale = True
+        if dialing.passes >= MAX_REPLACE_PASSES and now < contact.link_active_at + self.settings.slow_after_s:
             self.cancel_replacement(contact)
             return
         current_address = address_of(contact.endpoint)
@@ -215,17 +219,17 @@ class Dialer:
         others = [address for address in keys if address != current_address]
         # an inbound connection cannot be redialed
         addresses = [current_address] if route_type_of(current_address) != "called" else []
-        addresses += others[contact.passes % ROTATION_PASSES :: ROTATION_PASSES]
-        has_inbound = contact.passes > 0 and contact.has_inbound(now, self.settings.slow_after_s)
-        contact.inbound_streak = contact.inbound_streak + 1 if has_inbound else 0
-        contact.passes += 1
+        addresses += others[dialing.passes % ROTATION_PASSES :: ROTATION_PASSES]
+        has_inbound = dialing.passes > 0 and contact.has_inbound(now, self.settings.slow_after_s)
+        dialing.inbound_streak = dialing.inbound_streak + 1 if has_inbound else 0
+        dialing.passes += 1
         deadline = now + 2 * self.settings.hello_timeout_s
         for address in addresses:
             endpoint = self.dial_parallel(contact, address, keys.get(address, contact.who.key))
-            contact.attempts[endpoint] = Attempt(deadline)
+            dialing.attempts[endpoint] = Attempt(deadline)
         inbound = INBOUND_SCHEME + contact.peer
-        if contact.inbound_streak >= ROTATION_PASSES and inbound not in self.links:
-            contact.attempts[inbound] = Attempt(deadline)
+        if dialing.inbound_streak >= ROTATION_PASSES and inbound not in self.links:
+            dialing.attempts[inbound] = Attempt(deadline)
             self.dial(contact, inbound, "")
 
     def greet_replacement(self, contact: Contact) -> None:
@@ -235,9 +239,9 @@ class Dialer:
         switches to each connection on which it receives a Hello. This machine keeps only one of those
         connections, so the other peer could end up on a closed one.
         """
-        ready = [endpoint for endpoint, attempt in contact.attempts.items() if attempt.connected]
-        if ready and not any(attempt.hello_sent for attempt in contact.attempts.values()):
-            contact.attempts[ready[-1]].hello_sent = True
+        ready = [endpoint for endpoint, attempt in contact.dialing.attempts.items() if attempt.connected]
+        if ready and not any(attempt.hello_sent for attempt in contact.dialing.attempts.values()):
+            contact.dialing.attempts[ready[-1]].hello_sent = True
             self.send_hello(ready[-1])
 
 
@@ -261,7 +265,7 @@ TRIAL_PONGS = 6  # pongs required per trial, so that a gain must last about two 
 
 
 class PathSearch:
-    """Searches for better paths to all contacts. ``Contact.trials`` holds a running search's connections."""
+    """Searches for better paths to all contacts. Its state for each one is in ``Contact.search``."""
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
@@ -269,29 +273,28 @@ class PathSearch:
 
     def due(self, contact: Contact) -> float:
         """Return when ``tick`` must next be called for ``contact``."""
-        if not contact.trials:
+        if not contact.search.trials:
             # Speed does not matter without a job, but a fallback route must not outlast its cause.
             is_sufficient = contact.idle and route_type_of(contact.endpoint) == "direct"
-            return math.inf if is_sufficient else contact.search_at
-        pending = [
-            trial for trial in contact.trials.values() if trial.switch_reason or trial.pongs < TRIAL_PONGS
-        ]
+            return math.inf if is_sufficient else contact.search.start_at
+        trials = contact.search.trials.values()
+        pending = [trial for trial in trials if trial.switch_reason or trial.pongs < TRIAL_PONGS]
         return min(min(trial.deadline, trial.ping_at) for trial in pending)
 
     def on_linked(self, contact: Contact, now: float, *, first: bool) -> None:
         """Schedule a search after connecting. ``first`` means that there was no link before."""
-        if first or now - contact.linked_at > STABLE_LINK_S:
-            contact.search_interval_s = MIN_SEARCH_INTERVAL_S
-        contact.search_at = now + (FIRST_SEARCH_DELAY_S if first else contact.search_interval_s)
-        contact.linked_at = now
+        if first or now - contact.search.linked_at > STABLE_LINK_S:
+            contact.search.interval_s = MIN_SEARCH_INTERVAL_S
+        contact.search.start_at = now + (FIRST_SEARCH_DELAY_S if first else contact.search.interval_s)
+        contact.search.linked_at = now
 
     def on_addresses_changed(self, contact: Contact, now: float) -> None:
         """Schedule an early search, because the addresses of either machine have changed."""
-        if not contact.trials:
-            contact.search_at = min(contact.search_at, now + FIRST_SEARCH_DELAY_S)
+        if not contact.search.trials:
+            contact.search.start_at = min(contact.search.start_at, now + FIRST_SEARCH_DELAY_S)
 
     def stop(self, contact: Contact) -> None:
-        for endpoint in list(contact.trials):
+        for endpoint in list(contact.search.trials):
             self._drop(contact, endpoint)
 
     def _drop(self, contact: Contact, endpoint: str) -> None:
@@ -300,7 +303,7 @@ class PathSearch:
 
     def detach(self, contact: Contact, endpoint: str) -> None:
         """Remove ``endpoint`` from the trials, if it is one, without closing its connection."""
-        if contact.trials.pop(endpoint, None) is not None:
+        if contact.search.trials.pop(endpoint, None) is not None:
             self._open_trials -= 1
 
     def on_trial_failed(self, contact: Contact, endpoint: str, now: float) -> None:
@@ -308,7 +311,7 @@ class PathSearch:
         self._choose_best(contact, now)
 
     def _abandon(self, contact: Contact, endpoint: str) -> None:
-        contact.unresponsive.add(address_of(endpoint))
+        contact.search.unresponsive.add(address_of(endpoint))
         self._drop(contact, endpoint)
 
     def _path(self, contact: Contact, endpoint: str, rtt_s: float) -> NetworkPath:
@@ -320,11 +323,11 @@ class PathSearch:
 
     def tick(self, contact: Contact, now: float) -> None:
         """Start a search if one is due, or send the pings and enforce the timeouts of the running search."""
-        if not contact.trials:
-            if now >= contact.search_at:
+        if not contact.search.trials:
+            if now >= contact.search.start_at:
                 self._start_search(contact, now)
             return
-        for endpoint, trial in list(contact.trials.items()):
+        for endpoint, trial in list(contact.search.trials.items()):
             if not trial.switch_reason and trial.pongs >= TRIAL_PONGS:
                 continue  # finished; waiting for the other trials
             if now >= trial.deadline:
@@ -340,14 +343,14 @@ class PathSearch:
     def _start_search(self, contact: Contact, now: float) -> None:
         """Open trial connections to the most promising addresses, and schedule the next search."""
         if contact.rtt.minimum == math.inf or self._open_trials >= MAX_OPEN_TRIALS:
-            contact.search_at = now + FIRST_SEARCH_DELAY_S
+            contact.search.start_at = now + FIRST_SEARCH_DELAY_S
             return
-        contact.search_at = now + contact.search_interval_s
-        contact.search_interval_s = min(2 * contact.search_interval_s, MAX_SEARCH_INTERVAL_S)
+        contact.search.start_at = now + contact.search.interval_s
+        contact.search.interval_s = min(2 * contact.search.interval_s, MAX_SEARCH_INTERVAL_S)
         current_address = address_of(contact.endpoint)
         dialer = self._dialer
         if current_address == contact.who.local_endpoint:
-            contact.search_at = math.inf
+            contact.search.start_at = math.inf
             return
         old = self._path(contact, contact.endpoint, contact.rtt.minimum)
         keys = dict(contact.candidates(dialer.me))
@@ -360,13 +363,13 @@ class PathSearch:
         promising.sort(key=lambda address: -dialer.route(address).estimated_bps)
         for address in promising[:MAX_TRIALS_PER_PEER]:
             endpoint = dialer.dial_parallel(contact, address, keys[address])
-            contact.trials[endpoint] = PathTrial(now + dialer.settings.hello_timeout_s)
+            contact.search.trials[endpoint] = PathTrial(now + dialer.settings.hello_timeout_s)
             self._open_trials += 1
 
     def on_trial_connected(self, contact: Contact, endpoint: str, now: float) -> None:
-        trial = contact.trials[endpoint]
+        trial = contact.search.trials[endpoint]
         trial.deadline = now + TRIAL_TIMEOUT_S
-        contact.unresponsive.discard(address_of(endpoint))
+        contact.search.unresponsive.discard(address_of(endpoint))
         # If the link is the other peer's own connection, that peer has never received a Hello from here.
         if route_type_of(contact.endpoint) == "called":
             self._dialer.send_hello(endpoint)
@@ -375,7 +378,7 @@ class PathSearch:
 
     def on_trial_message(self, contact: Contact, endpoint: str, message: Message, now: float) -> bool:
         """Handle a message on a trial connection. Returns True if the connection should become the link."""
-        trial = contact.trials[endpoint]
+        trial = contact.search.trials[endpoint]
         if isinstance(message, Pong):
             sent = trial.pings.pop(message.nonce, None)
             if sent is not None:
@@ -392,7 +395,7 @@ class PathSearch:
 
     def _choose_best(self, contact: Contact, now: float) -> None:
         """Once every trial has finished or failed, switch to the best path if it is a clear gain."""
-        trials = contact.trials
+        trials = contact.search.trials
         if not trials or any(trial.switch_reason or trial.pongs < TRIAL_PONGS for trial in trials.values()):
             return
         old = self._path(contact, contact.endpoint, contact.rtt.minimum)

@@ -172,7 +172,7 @@ class PeerTable:
         contact = self._get_or_create(who) if who.peer != self.me.peer and self.may_connect(who) else None
         if contact is not None and contact.state == State.DOWN:
             # A first pass tries no relay, so repeated requests must not begin with one each time.
-            has_failed = contact.passes > 0 and contact.who.instance == who.instance
+            has_failed = contact.dialing.passes > 0 and contact.who.instance == who.instance
             contact.who = who
             self._start_dialing(contact, now, failed_passes=1 if has_failed and is_alive else 0)
         return self._finish(now)
@@ -403,15 +403,16 @@ class PeerTable:
         links = self._dialer.links
         assert len(self.contacts) <= self.settings.max_peers
         for endpoint, owner in links.items():
-            extra_links = {**owner.attempts, **owner.trials} if isinstance(owner, Contact) else {}
-            assert owner.endpoint == endpoint or endpoint in extra_links
+            if endpoint != owner.endpoint:
+                assert isinstance(owner, Contact)
+                assert endpoint in owner.dialing.attempts or endpoint in owner.search.trials
         for peer, contact in self.contacts.items():
             assert contact.peer == peer
-            assert not contact.endpoint or links[contact.endpoint] is contact
-            assert all(links[endpoint] is contact for endpoint in (*contact.attempts, *contact.trials))
+            endpoints = (contact.endpoint, *contact.dialing.attempts, *contact.search.trials)
+            assert all(links[endpoint] is contact for endpoint in endpoints if endpoint)
             assert (contact.state in ATTACHED) == bool(contact.endpoint)
-            assert not contact.endpoint or not contact.attempts or not contact.idle
-            assert contact.state in REACHABLE or not contact.trials
+            assert not contact.endpoint or not contact.dialing.attempts or not contact.idle
+            assert contact.state in REACHABLE or not contact.search.trials
             assert len(contact.pings) <= MAX_PINGS
             assert self._due(contact) >= contact.timer_at
 
@@ -570,11 +571,11 @@ class PeerTable:
             return
         if isinstance(owner, Seed):
             owner.connected = True
-        elif endpoint in owner.trials:
+        elif endpoint in owner.search.trials:
             self._search.on_trial_connected(owner, endpoint, now)
             return
-        elif endpoint in owner.attempts:
-            owner.attempts[endpoint].connected = True
+        elif endpoint in owner.dialing.attempts:
+            owner.dialing.attempts[endpoint].connected = True
             if owner.endpoint:
                 self._dialer.greet_replacement(owner)
                 return
@@ -591,9 +592,9 @@ class PeerTable:
         if isinstance(owner, Seed):
             self._on_seed_failed(owner, failure.reason, now)
             owner.is_self = failure.fault == LinkFault.OWN_ADDRESS
-        elif endpoint in owner.trials:
+        elif endpoint in owner.search.trials:
             self._search.on_trial_failed(owner, endpoint, now)
-        elif endpoint in owner.attempts:
+        elif endpoint in owner.dialing.attempts:
             self._on_attempt_failed(owner, endpoint, failure, now)
         elif owner.state in REACHABLE:
             self._search.stop(owner)
@@ -619,7 +620,7 @@ class PeerTable:
         if isinstance(owner, Contact) and endpoint == owner.endpoint:
             owner.link_active_at = now
             owner.reply_by = math.inf
-        elif isinstance(owner, Contact) and endpoint in owner.trials:
+        elif isinstance(owner, Contact) and endpoint in owner.search.trials:
             self._on_sign_of_life(owner, now)
             if not self._search.on_trial_message(owner, endpoint, message, now):
                 return
@@ -713,14 +714,14 @@ class PeerTable:
         contact.rehello_pending = False
         contact.reason = ""
         contact.other_protocol = None
-        contact.passes = 0
-        contact.auth_failures = 0
+        contact.dialing.passes = 0
+        contact.dialing.auth_failures = 0
         contact.dormant = False
-        contact.stale = False
+        contact.dialing.stale = False
         contact.link_active_at = contact.ping_at = now
         contact.reply_by = math.inf
         contact.pings.clear()
-        contact.dial_errors.clear()
+        contact.dialing.errors.clear()
         self._on_sign_of_life(contact, now)
         self._last_epoch += 1
         contact.epoch = self._last_epoch
@@ -735,12 +736,12 @@ class PeerTable:
         if contact.state not in ATTACHED:
             contact.path_reason = SAME_NETWORK if self._dialer.route(endpoint).direct else ""
         elif old != address_of(endpoint):
-            if endpoint in contact.trials:
-                contact.path_reason = contact.trials[endpoint].switch_reason
+            if endpoint in contact.search.trials:
+                contact.path_reason = contact.search.trials[endpoint].switch_reason
             elif old:
                 contact.path_reason = f"{path_name(old)} stopped responding"
             contact.rtt = RttEstimate()
-        contact.attempts.pop(endpoint, None)
+        contact.dialing.attempts.pop(endpoint, None)
         self._search.detach(contact, endpoint)
         self._dialer.drop_attempts(contact)
         self._search.stop(contact)
@@ -752,15 +753,15 @@ class PeerTable:
         """Handle a handshake that was refused or that failed because of a version mismatch."""
         if isinstance(owner, Seed):
             self._on_seed_failed(owner, why.reason, now)
-        elif owner is not None and endpoint in owner.trials:
+        elif owner is not None and endpoint in owner.search.trials:
             self._search.on_trial_failed(owner, endpoint, now)
         elif owner is not None:
             # If only a replacement for an existing link was refused, the peer is not marked as down.
-            is_replacement = bool(owner.endpoint) and endpoint in owner.attempts
+            is_replacement = bool(owner.endpoint) and endpoint in owner.dialing.attempts
             if owner.state != State.DOWN and not is_replacement:
-                owner.dial_errors[endpoint] = why
+                owner.dialing.errors[endpoint] = why
                 self._mark_down(owner, f"peer {describe_peer(owner.who)}: {why.reason}", now)
-            elif endpoint in owner.attempts:
+            elif endpoint in owner.dialing.attempts:
                 self._on_attempt_failed(owner, endpoint, why, now)
 
     # ------------------------------------------------- dialing and failure handling
@@ -768,10 +769,10 @@ class PeerTable:
         self._disconnect(contact)
         contact.state = State.DIALING
         contact.since = now
-        contact.passes = failed_passes
+        contact.dialing.passes = failed_passes
         contact.dormant = False
-        contact.auth_failures = 0
-        contact.dial_errors.clear()
+        contact.dialing.auth_failures = 0
+        contact.dialing.errors.clear()
         self._begin_pass(contact, now)
 
     def _begin_pass(self, contact: Contact, now: float) -> None:
@@ -793,12 +794,12 @@ class PeerTable:
             contact.dormant = True
         else:
             contact.deadline = now + self._dialer.backoff_after_pass(contact)
-            contact.passes += 1
+            contact.dialing.passes += 1
 
     def _on_attempt_failed(self, contact: Contact, endpoint: str, failure: LinkFailure, now: float) -> None:
         """Record that the attempt at ``endpoint`` failed, and continue with the next one."""
-        contact.dial_errors[address_of(endpoint)] = failure
-        if contact.attempts.pop(endpoint, None) is not None:
+        contact.dialing.errors[address_of(endpoint)] = failure
+        if contact.dialing.attempts.pop(endpoint, None) is not None:
             self._dialer.disconnect(endpoint)
         if contact.endpoint:
             self._dialer.greet_replacement(contact)
@@ -835,10 +836,10 @@ class PeerTable:
         contact.state = State.DOWN
         contact.reason = reason
         contact.since = now
-        contact.passes = 0
+        contact.dialing.passes = 0
         contact.deadline = now + self._dialer.backoff_after_pass(contact)
         if is_unreported:
-            contact.passes = 1  # the failed pass counts as the first
+            contact.dialing.passes = 1  # the failed pass counts as the first
         else:
             self._dialer.out.append(PeerDown(contact.peer, reason, bye))
         if challenger is not None:
@@ -873,7 +874,7 @@ class PeerTable:
         for contact in self.contacts.values():
             if contact is not skip and not contact.is_on_machine_of(self.me):
                 if contact.state not in ATTACHED:
-                    contact.passes = 0  # the earlier failures may have been this machine's fault
+                    contact.dialing.passes = 0  # the earlier failures may have been this machine's fault
                 self._reconnect(contact, now, addresses_changed=addresses_changed)
         for seed in self._seeds.values():
             if seed.peer is None:
@@ -887,10 +888,11 @@ class PeerTable:
         Unless the addresses have changed, a recent reply or dialing pass is sufficient.
         """
         settings = self.settings
+        dialing = contact.dialing
         self._changed.append(contact)
         if addresses_changed:
-            contact.passes = 0
-            contact.replace_at = min(contact.replace_at, now)
+            dialing.passes = 0
+            dialing.replace_at = min(dialing.replace_at, now)
         if contact.state in ATTACHED:
             # A link that a job needs is pinged all the time, and replaced if it is silent.
             needs_check = addresses_changed or now - contact.link_active_at > settings.probe_timeout_s
@@ -898,8 +900,8 @@ class PeerTable:
                 timeout_s = settings.probe_timeout_s + 4 * max(contact.rtt.smoothed, 0.0)
                 contact.reply_by = min(contact.reply_by, now + timeout_s)
                 contact.ping_at = now
-        elif not any(attempt.connected for attempt in contact.attempts.values()):
-            is_recent = bool(contact.attempts) and now - contact.pass_at < settings.hello_timeout_s
+        elif not any(attempt.connected for attempt in dialing.attempts.values()):
+            is_recent = bool(dialing.attempts) and now - dialing.pass_at < settings.hello_timeout_s
             if addresses_changed or not is_recent:
                 self._dialer.drop_attempts(contact)
                 contact.deadline = now
@@ -916,7 +918,7 @@ class PeerTable:
             contact.dormant = False
             # The peer is alive after all. Limit the redial rate, because only the outbound path may be
             # broken.
-            soon = max(now, contact.pass_at + 2 * self.settings.hello_timeout_s)
+            soon = max(now, contact.dialing.pass_at + 2 * self.settings.hello_timeout_s)
             contact.deadline = min(contact.deadline, soon)
 
     def _compensate_suspension(self, now: float) -> None:
@@ -928,9 +930,9 @@ class PeerTable:
             contact.last_seen += suspended_s
             contact.link_active_at += suspended_s
             contact.deadline += suspended_s
-            contact.next_attempt_at += suspended_s
+            contact.dialing.next_attempt_at += suspended_s
             contact.reply_by += suspended_s
-            for attempt in contact.attempts.values():
+            for attempt in contact.dialing.attempts.values():
                 attempt.deadline += suspended_s
             if contact.state == State.DIALING:
                 contact.since += suspended_s
@@ -954,7 +956,7 @@ class PeerTable:
                 return min(item.ping_at, item.reply_by, challenge_deadline, self._search.due(item))
             replacement_deadlines = [
                 self._dialer.replacement_due(item),
-                *(attempt.deadline for attempt in item.attempts.values()),
+                *(attempt.deadline for attempt in item.dialing.attempts.values()),
             ]
             return min(
                 item.ping_at,
@@ -967,7 +969,7 @@ class PeerTable:
             return min(item.next_deadline, item.since + self.settings.reach_timeout_s)
         if item.state == State.LOST:
             return item.next_deadline
-        return math.inf if item.dormant and not item.attempts else item.next_deadline
+        return math.inf if item.dormant and not item.dialing.attempts else item.next_deadline
 
     def _schedule(self, item: Contact | Seed, now: float) -> None:
         due = self._due(item)
@@ -1020,6 +1022,7 @@ class PeerTable:
             self._dialer.dial(seed, seed.endpoint, "")
 
     def _on_contact_timer(self, contact: Contact, now: float) -> None:
+        dialing = contact.dialing
         down_s = now - contact.since
         if contact.state in REACHABLE:
             self._on_reachable_timer(contact, now)
@@ -1027,10 +1030,10 @@ class PeerTable:
             reason = "it has not come back, so its process or machine has stopped or the network is down"
             self._on_closed_permanently(contact, reason, now)
         elif contact.state == State.DIALING and now >= contact.since + self.settings.reach_timeout_s:
-            for endpoint, attempt in contact.attempts.items():
-                contact.dial_errors.setdefault(endpoint, LinkFailure(attempt_timeout_text(attempt.connected)))
+            for endpoint, attempt in dialing.attempts.items():
+                dialing.errors.setdefault(endpoint, LinkFailure(attempt_timeout_text(attempt.connected)))
             self._mark_down(contact, unreachable_text(contact, self.me, now), now)
-        elif contact.state == State.LOST or contact.attempts or now >= contact.next_attempt_at:
+        elif contact.state == State.LOST or dialing.attempts or now >= dialing.next_attempt_at:
             self._advance_attempts(contact, now)
         elif (
             contact.state == State.DOWN and not contact.is_configured and down_s > self.settings.redial_for_s
@@ -1041,11 +1044,11 @@ class PeerTable:
 
     def _advance_attempts(self, contact: Contact, now: float) -> None:
         """Fail the attempts that have timed out, and dial the next address if it is due."""
-        for endpoint, attempt in list(contact.attempts.items()):
-            if now >= attempt.deadline and endpoint in contact.attempts:
+        for endpoint, attempt in list(contact.dialing.attempts.items()):
+            if now >= attempt.deadline and endpoint in contact.dialing.attempts:
                 failure = LinkFailure(attempt_timeout_text(attempt.connected))
                 self._on_attempt_failed(contact, endpoint, failure, now)
-        if now >= contact.next_attempt_at:
+        if now >= contact.dialing.next_attempt_at:
             self._dial_next(contact, now)
 
     def _on_reachable_timer(self, contact: Contact, now: float) -> None:

@@ -186,9 +186,9 @@ def test_machine_that_comes_and_goes_does_not_make_the_others_redial_an_offline_
     office.world.advance(100)
     office.outage(office.laptop, 20)
     office.laptop.set_addresses("tcp://elsewhere:1")
-    passes = watcher.core.peers.contacts[offline.id].passes
+    passes = watcher.core.peers.contacts[offline.id].dialing.passes
     office.world.advance(10)
-    assert watcher.core.peers.contacts[offline.id].passes >= passes > 3
+    assert watcher.core.peers.contacts[offline.id].dialing.passes >= passes > 3
 
 
 @pytest.mark.parametrize("use", ["job", "relay"])
