@@ -376,14 +376,11 @@ class Seed:
     timer_at: float = math.inf  # deadline of its current entry in the timer heap
 
     def row(self) -> dict[str, object]:
-        """Return this address's row in the status snapshot."""
-        state = "known" if self.peer else "dialling"
-        if self.is_self:
-            state = "self"
+        """Return this address's row in the status snapshot. It has one only until a peer responds."""
         return {
-            "peer": self.peer or "",
+            "peer": "",
             "name": "",
-            "state": state,
+            "state": "self" if self.is_self else "dialling",
             "endpoint": self.endpoint,
             "tried": {self.endpoint: self.error} if self.error else {},
             "other_protocol": self.other_protocol,

@@ -61,6 +61,7 @@ MISMATCH_RETENTION_S = 60.0
 # been offline.
 ISOLATED_AFTER_S = 6.0
 IDLE_PING_INTERVAL_S = 60.0  # NAT routers and firewalls drop a connection after a few quiet minutes
+LINK_EVENTS = (LinkUp, LinkDown, LinkReceived)
 
 
 class PeerTable:
@@ -112,15 +113,16 @@ class PeerTable:
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process an event, run the timers that are due, and return the resulting effects."""
         self._compensate_suspension(now)
-        match event:
-            case LinkUp():
-                self._on_link_up(event.endpoint, now)
-            case LinkDown():
-                self._on_link_down(event.endpoint, LinkFailure(event.reason, event.fault), now)
-            case LinkReceived():
-                self._on_link_received(event.endpoint, event.message, now)
-            case Received():
-                self._on_received(event, now)
+        if isinstance(event, Received):
+            self._on_received(event, now)
+        elif isinstance(event, LINK_EVENTS) and (owner := self._touch_owner(event.endpoint)):
+            match event:
+                case LinkUp():
+                    self._on_link_up(owner, event.endpoint, now)
+                case LinkDown():
+                    self._on_link_down(owner, event.endpoint, LinkFailure(event.reason, event.fault), now)
+                case LinkReceived():
+                    self._on_link_received(owner, event.endpoint, event.message, now)
         return self._finish(now)
 
     # ------------------------------------------------------- which peers are needed
@@ -136,12 +138,10 @@ class PeerTable:
             reason = denied_text(who, self.me)
         elif not self.may_connect(who):
             reason = unauthorized_text(who, self.me)
+        elif (contact := self._get_or_create(who)) is None:
+            reason = self._full_text()
         else:
-            contact = self._get_or_create(who)
-            if contact is None:
-                reason = self._full_text()
-            else:
-                self._activate_for_job(contact, who, now)
+            self._activate_for_job(contact, who, now)
         if reason:
             self._dialer.out.append(PeerDown(PeerId(who.peer), reason))
         return self._finish(now)
@@ -508,10 +508,8 @@ class PeerTable:
             self._accept(contact, who, event.route, now)
             if contact.state == State.DOWN:
                 contact.dormant = False
-        elif contact.state in REACHABLE:
-            self._challenge(contact, who, event.route, now)
         else:
-            self._take_over(contact, Challenger(who, event.route, now), now)
+            self._challenge(contact, who, event.route, now)
 
     def _on_own_identity(self, route: bytes, who: Identity) -> None:
         """Handle a Hello that carries this peer's own ID."""
@@ -538,9 +536,9 @@ class PeerTable:
         self._reconnect(contact, now, addresses_changed=not previous.issuperset(contact.candidates(self.me)))
 
     def _challenge(self, contact: Contact, who: Identity, route: bytes, now: float) -> None:
-        """Handle a claim to a live peer's identity by checking which instance answers on the link."""
+        """Handle another instance's claim to an identity. If there is a link, check which one answers."""
         current = contact.challenger
-        if contact.state == State.LOST:
+        if contact.state not in REACHABLE:
             self._take_over(contact, Challenger(who, route, now), now)
         elif current is None:
             contact.challenger = Challenger(who, route, now + self.settings.probe_timeout_s)
@@ -565,10 +563,7 @@ class PeerTable:
         self._start_dialing(contact, now)
 
     # --------------------------------------------------------------- outbound links
-    def _on_link_up(self, endpoint: str, now: float) -> None:
-        owner = self._touch_owner(endpoint)
-        if owner is None:
-            return
+    def _on_link_up(self, owner: Contact | Seed, endpoint: str, now: float) -> None:
         if isinstance(owner, Seed):
             owner.connected = True
         elif endpoint in owner.search.trials:
@@ -585,10 +580,7 @@ class PeerTable:
                 owner.deadline = max(owner.deadline, now + self.settings.hello_timeout_s)
         self._dialer.send_hello(endpoint)
 
-    def _on_link_down(self, endpoint: str, failure: LinkFailure, now: float) -> None:
-        owner = self._touch_owner(endpoint)
-        if owner is None:
-            return
+    def _on_link_down(self, owner: Contact | Seed, endpoint: str, failure: LinkFailure, now: float) -> None:
         if isinstance(owner, Seed):
             self._on_seed_failed(owner, failure.reason, now)
             owner.is_self = failure.fault == LinkFault.OWN_ADDRESS
@@ -613,10 +605,7 @@ class PeerTable:
                 owner, "nothing is listening there anymore, so the peer has stopped", now
             )
 
-    def _on_link_received(self, endpoint: str, message: Message, now: float) -> None:
-        owner = self._touch_owner(endpoint)
-        if owner is None:
-            return
+    def _on_link_received(self, owner: Contact | Seed, endpoint: str, message: Message, now: float) -> None:
         if isinstance(owner, Contact) and endpoint == owner.endpoint:
             owner.link_active_at = now
             owner.reply_by = math.inf
@@ -654,14 +643,12 @@ class PeerTable:
             self._establish(owner, endpoint, who, now)
         elif endpoint in self._seeds:  # a different machine has this configured address now; start over
             owner.seeds.pop(endpoint, None)
-            self._on_wrong_peer(
-                owner, endpoint, f"its address {endpoint} now belongs to {describe_peer(who)}", now
-            )
+            text = f"its address {endpoint} now belongs to {describe_peer(who)}"
+            self._on_wrong_peer(owner, endpoint, text, now)
             self._schedule_seed(self._seeds[endpoint], now)
         else:
-            self._on_wrong_peer(
-                owner, endpoint, f"reached {describe_peer(who)} instead of {describe_peer(owner.who)}", now
-            )
+            text = f"reached {describe_peer(who)} instead of {describe_peer(owner.who)}"
+            self._on_wrong_peer(owner, endpoint, text, now)
 
     def _on_wrong_peer(self, contact: Contact, endpoint: str, reason: str, now: float) -> None:
         """Handle a link to ``endpoint`` that leads to a peer other than ``contact``."""
@@ -847,13 +834,11 @@ class PeerTable:
 
     def _on_seed_failed(self, seed: Seed, reason: str, now: float) -> None:
         """Record that no usable peer responded at a configured address, and schedule a retry."""
-        if seed.dialed:
-            self._dialer.disconnect(seed.endpoint)
+        self._dialer.disconnect(seed.endpoint)
         seed.dialed = False
         seed.connected = False
         seed.error = reason
         seed.other_protocol = None
-        seed.peer = None
         seed.deadline = now + self._dialer.backoff(seed.failures)
         seed.failures += 1
 
@@ -947,24 +932,14 @@ class PeerTable:
         if isinstance(item, Seed):
             return math.inf if item.is_self or item.peer is not None else item.deadline
         if item.state in REACHABLE:
-            settings = self.settings
-            silence_timeout_s = (
-                settings.slow_after_s if item.state == State.UP else settings.silent_dead_after_s
-            )
             challenge_deadline = item.challenger.deadline if item.challenger is not None else math.inf
+            due = min(item.ping_at, challenge_deadline, self._search.due(item))
             if item.idle:
-                return min(item.ping_at, item.reply_by, challenge_deadline, self._search.due(item))
-            replacement_deadlines = [
-                self._dialer.replacement_due(item),
-                *(attempt.deadline for attempt in item.dialing.attempts.values()),
-            ]
-            return min(
-                item.ping_at,
-                item.last_seen + silence_timeout_s,
-                challenge_deadline,
-                self._search.due(item),
-                *replacement_deadlines,
-            )
+                return min(due, item.reply_by)
+            settings = self.settings
+            timeout_s = settings.slow_after_s if item.state == State.UP else settings.silent_dead_after_s
+            attempts = [attempt.deadline for attempt in item.dialing.attempts.values()]
+            return min(due, item.last_seen + timeout_s, self._dialer.replacement_due(item), *attempts)
         if item.state == State.DIALING:
             return min(item.next_deadline, item.since + self.settings.reach_timeout_s)
         if item.state == State.LOST:
