@@ -105,11 +105,7 @@ class PeerCore:
         self.site_peers = self._groups.site_peers
         self.membership = Membership(me, self.peers, rng, self._dispatch_peer_effects)
         self.jobs = Jobs(
-            me,
-            self.membership,
-            random.Random(f"jobs of {me.instance}"),
-            self._add_peer,
-            self.measured_identity,
+            self.membership, random.Random(f"jobs of {me.instance}"), self._add_peer, self.measured_identity
         )
         self.membership.on_departed = self._on_member_departed
         self.hosts = HostTable(me, self.membership.anti_entropy)
@@ -480,7 +476,6 @@ class PeerCore:
     def update_identity(self, me: Identity, now: float) -> list[Effect]:
         """Apply a change to this peer's addresses or name."""
         self.me = me
-        self.jobs.update_identity(me)
         self.membership.on_identity_changed(me)
         self.hosts.on_identity_changed(me, now)
         return self.peers.on_identity_changed(me, now)

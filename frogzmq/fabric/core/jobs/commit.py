@@ -77,7 +77,7 @@ class TwoPhaseCommit:
         self.promises: dict[str, Promise] = {}
         self._proposals: dict[str, Proposal] = {}
         self._rounds_proposed = 0
-        self._id = directory.me.peer
+        self._id = peers.me.peer
         self._directory = directory
         self._peers = peers
         self._participants = participants
@@ -120,7 +120,7 @@ class TwoPhaseCommit:
     def propose(self, job: str, order: Candidates, now: float, out: list[Effect]) -> bool:
         """Propose a round with the participants in ``order``. Return False if it cannot be proposed now."""
         self._rounds_proposed += 1
-        seed = f"{self._directory.me.instance} {self._rounds_proposed}".encode()
+        seed = f"{self._peers.me.instance} {self._rounds_proposed}".encode()
         peers = list(dict.fromkeys(peer for peer, _ in order))
         entries = [(peers.index(peer), participant.id, participant.num_ranks) for peer, participant in order]
         round_id = blake3(seed, derive_key_context="frogzmq 2026 v1 round").hexdigest(16)
@@ -179,7 +179,7 @@ class TwoPhaseCommit:
 
     def _objection(self, message: RoundPropose) -> str:
         """Return the reason why this machine votes against a proposal, or an empty string to vote for it."""
-        name = self._directory.me.name
+        name = self._peers.me.name
         rows = self._directory.eligible_records(message.job)
         if self._id not in message.peers or any(n >= len(message.peers) for n, _, _ in message.participants):
             return f"{name} is not part of the proposed round"

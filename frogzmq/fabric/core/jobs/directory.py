@@ -103,13 +103,11 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
 
     def __init__(
         self,
-        me: Identity,
         peers: PeerTable,
         members: MemberList,
         anti_entropy: AntiEntropy,
         is_awaited: Callable[[str, PeerId], bool],
     ) -> None:
-        self.me = me
         self.records: dict[RecordKey, JobRecord] = {}
         self.digest = TableDigest()
         self.capacity = limits.JOB_ROWS
@@ -121,7 +119,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         self._anti_entropy = anti_entropy
         self._is_awaited = is_awaited
         self._by_job: dict[str, dict[PeerId, JobRecord]] = {}
-        self._version = start_ms(me) * VERSIONS_PER_MS
+        self._version = start_ms(peers.me) * VERSIONS_PER_MS
         anti_entropy.add(self)
 
     # ------------------------------------------------------------------------ reading
@@ -136,7 +134,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
 
     def eligible_records(self, job: str) -> dict[PeerId, JobRecordMessage]:
         """Return this machine's record of a job, and those of machines that are neither lost nor excluded."""
-        excluded = self.excluded(job).keys() - {self.me.peer}
+        excluded = self.excluded(job).keys() - {self._peers.me.peer}
         records = self._by_job.get(job, {}).items()
         return {peer: record.row for peer, record in records if not record.link_lost and peer not in excluded}
 
@@ -155,7 +153,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         other machines side with the lower peer id, so that they all reach the same decision.
         """
         records = self._by_job.get(job, {})
-        excluded = {peer: self.me for peer in records if peer in self._peers.denied}
+        excluded = {peer: self._peers.me for peer in records if peer in self._peers.denied}
         for peer in sorted(peer for peer, record in records.items() if record.row.denies):
             row = records[peer].row
             if peer not in excluded and is_active(row):
@@ -165,7 +163,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
     def denied_by(self, job: str, peer: PeerId) -> Identity | None:
         """Return the machine whose denial bars ``peer`` from a job, whether or not ``peer`` is in the job."""
         if peer in self._peers.denied:
-            return self.me
+            return self._peers.me
         excluded = self.excluded(job)
         rows = (row for owner, row in self.all_records(job).items() if owner not in excluded)
         return next((row.who for row in rows if peer in row.denies and is_active(row)), None)
@@ -184,7 +182,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         lifetime_s = ACTIVE_LIFETIME_S if active else FINISHED_LIFETIME_S
         row = JobRecordMessage(
             job=job,
-            who=self.me,
+            who=self._peers.me,
             version=self._version,
             lifetime_s=lifetime_s,
             participants=participants,
@@ -205,7 +203,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         old = self.records.get((row.job, row.who.peer))
         if old is not None and row.version < old.row.version:
             return MergeResult.IGNORED
-        if row.who.peer == self.me.peer:
+        if row.who.peer == self._peers.me.peer:
             self._version = max(self._version, row.version)
             if old is not None and (row.version, row.who.instance) == (old.row.version, old.row.who.instance):
                 return MergeResult.IGNORED
@@ -265,8 +263,8 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
     def overflow_warning(self) -> str:
         """Return the warning to log when the table has overflowed."""
         text = (
-            f"The job table of {self.me.name} is full ({self.capacity} records, one per job and machine). "
-            f"So far, {self.evicted} records of finished jobs were evicted early"
+            f"The job table of {self._peers.me.name} is full ({self.capacity} records, one per job and "
+            f"machine). So far, {self.evicted} records of finished jobs were evicted early"
         )
         if not self.dropped:
             return f"{text}. Running jobs are not affected."
@@ -281,8 +279,8 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         The key is (class, expiry time). Records of finished jobs (class 0) are evicted first, in order of
         expiry, followed by those of other machines' active jobs (1) and of this machine's jobs (2).
         """
-        local_record = self.records.get((row.job, self.me.peer))
-        if row.who.peer == self.me.peer and is_active(row):
+        local_record = self.records.get((row.job, self._peers.me.peer))
+        if row.who.peer == self._peers.me.peer and is_active(row):
             return 2, 0.0
         if local_record is not None and local_record.refresh_at < math.inf:
             return 2, 0.0
@@ -304,7 +302,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
                 record.link_lost = record.row.who.instance != who.instance
 
     def remove_if_dead(self, peer: PeerId) -> None:
-        if peer != self.me.peer and not self._is_alive(peer):
+        if peer != self._peers.me.peer and not self._is_alive(peer):
             for key in [key for key in self.records if key[1] == peer and not self._is_awaited(*key)]:
                 self._remove(key)
 

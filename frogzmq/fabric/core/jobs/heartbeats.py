@@ -157,7 +157,7 @@ class HeartbeatRelay:
         if machine is None or machine.instance != message.instance or not self._peers.is_up(peer):
             return
         excluded = self._directory.excluded(message.job)
-        if peer not in excluded and self._directory.me.peer not in excluded:
+        if peer not in excluded and self._peers.me.peer not in excluded:
             self._deliver(message.job, machine, message.beat, now, out)
 
     def report_missing_heartbeats(self, now: float, out: list[Effect]) -> None:
@@ -180,7 +180,7 @@ class HeartbeatRelay:
 
     def _forget_departed(self) -> None:
         """Forget the members of jobs whose record has expired, because the status lists them with it."""
-        records, me = self._directory.records, self._directory.me.peer
+        records, me = self._directory.records, self._peers.me.peer
         kept = (local for local in self._departed if (local.participant.join.job, me) in records)
         self._departed = deque(kept, maxlen=limits.PARTICIPANTS)
 
@@ -194,14 +194,14 @@ class HeartbeatRelay:
         return [
             row
             for peer, row in self._directory.all_records(job).items()
-            if peer != self._directory.me.peer
+            if peer != self._peers.me.peer
             and peer not in recent
             and any(participant.state == ParticipantState.MEMBER for participant in row.participants)
         ]
 
     def _explain_missing(self, row: JobRecordMessage) -> str:
         """Explain, in complete sentences, why no heartbeats arrive from the machine that owns ``row``."""
-        me = self._directory.me
+        me = self._peers.me
         excluded = self._directory.excluded(row.job)
         for machine in (row.who, me):
             if machine.peer in excluded:

@@ -110,7 +110,7 @@ def waiting_status_text(
     join = local.join
     count = 0
     neighbors = peers.reachable()
-    me = directory.me.peer
+    me = peers.me.peer
     records = directory.all_records(join.job)
     excluded = directory.excluded(join.job)
     arrived: list[str] = []

@@ -164,7 +164,6 @@ class Jobs:
     """The state machine for one peer's jobs: local participants, rendezvous rounds and their stores.
 
     Args:
-        me: This machine's identity.
         membership: The cluster membership, which provides the peer table and anti-entropy.
         rng: The source of randomness for ids, retry delays and gossip targets.
         add_peer: Adds another machine of a job to the peer table.
@@ -173,18 +172,16 @@ class Jobs:
 
     def __init__(
         self,
-        me: Identity,
         membership: Membership,
         rng: Random,
         add_peer: AddPeer,
         measured_identity: Callable[[], Identity],
     ) -> None:
-        self.me = me
-        self.id = me.peer
         self.peers = membership.peers
+        self.id = self.peers.me.peer
         self.add_peer = add_peer
         self.directory = JobDirectory(
-            me, self.peers, membership.members, membership.anti_entropy, self._is_awaited
+            self.peers, membership.members, membership.anti_entropy, self._is_awaited
         )
         self.participants: dict[ConnId, LocalParticipant] = {}
         self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured_identity)
@@ -244,10 +241,6 @@ class Jobs:
     def _on_message(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
         self._handlers[type(message)](peer, message, now, out)
         self._update_deadline()
-
-    def update_identity(self, me: Identity) -> None:
-        """Update this machine's identity, for example after its addresses have changed."""
-        self.me = self.directory.me = me
 
     # ------------------------------------------------------- requests from local processes
     def _on_request(self, event: JobRequestReceived, now: float, out: list[Effect]) -> None:
@@ -366,7 +359,7 @@ class Jobs:
             sizes = {"num_ranks": 1, "node_rank": -1, "min_size": 0, "max_size": 0}
             others = {"closed": True, "round": "", "waited_s": 0.0, "text": ""}
             placeholders = [Participant.model_validate(fields | sizes | others)]
-        text = f"Process {event.pid} on {self.me.name} closed job {job!r}: {close.reason}"
+        text = f"Process {event.pid} on {self.peers.me.name} closed job {job!r}: {close.reason}"
         self._close_job(job, text, now, out, event.conn, *placeholders)
 
     def _on_local_key_value(
@@ -374,7 +367,9 @@ class Jobs:
     ) -> None:
         round_ = self.rounds.get(request.round)
         if round_ is None:
-            text = f"Round {request.round[:8]} of the job has ended on {self.me.name}, or never ran there."
+            text = (
+                f"Round {request.round[:8]} of the job has ended on {self.peers.me.name}, or never ran there."
+            )
             outcome = KeyValueOutcome(code="PeerUnreachable", text=text)
             out.append(SendToProcess(event.conn, KeyValueReply(req=request.req, outcome=outcome)))
         else:
@@ -558,8 +553,8 @@ class Jobs:
             if other:
                 text = (
                     f"Rank or node rank {participant.join.node_rank} of job {job!r} belongs to {other}, "
-                    f"but process {participant.pid} on {self.me.name} also requested it. Give each process "
-                    "a different one, or omit it to have it assigned automatically."
+                    f"but process {participant.pid} on {self.peers.me.name} also requested it. Give each "
+                    "process a different one, or omit it to have it assigned automatically."
                 )
                 out.append(SendToProcess(participant.conn, JobFailed(code="DuplicateIdentity", text=text)))
                 del self.participants[participant.conn]
@@ -662,8 +657,8 @@ class Jobs:
             round_.store.on_request(peer, request, now, out)
         else:
             text = (
-                f"{self.me.name} no longer has this round's store. Either its peer has restarted, or all "
-                "participants have left the round."
+                f"{self.peers.me.name} no longer has this round's store. Either its peer has restarted, or "
+                "all participants have left the round."
             )
             outcome = KeyValueOutcome(code="PeerUnreachable", text=text)
             out.append(Send(peer, RemoteKeyValueReply(round=request.round, n=request.n, outcome=outcome)))

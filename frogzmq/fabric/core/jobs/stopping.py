@@ -56,7 +56,7 @@ class StopRelay:
     ) -> None:
         """Pass a local command's request to every machine with members, and reply with those members."""
         job = request.job
-        me = self._directory.me
+        me = self._peers.me
         if machine := self._worker_machine(job):
             refusal = (
                 f"It was launched through the worker on {machine}, so only machines that its workers allow "
@@ -98,7 +98,7 @@ class StopRelay:
         self, event: JobRequestReceived, request: WorkerStopRequest, now: float, out: list[Effect]
     ) -> None:
         """Deliver the stop of a job of this machine's worker to that job's members, and reply with them."""
-        me = self._directory.me
+        me = self._peers.me
         rows = []
         for local in self._participants.values():
             if local.join.member and local.join.worker_job == request.worker_job:
@@ -123,7 +123,7 @@ class StopRelay:
         Such a member protects its whole team, because members pass a stop request on to each other.
         """
         if any(local.join.job == job and local.join.worker_job for local in self._participants.values()):
-            return self._directory.me.name
+            return self._peers.me.name
         for row in self._directory.eligible_records(job).values():
             if any(entry.protected and entry.state == ParticipantState.MEMBER for entry in row.participants):
                 return row.who.name
@@ -144,7 +144,7 @@ class StopRelay:
         for peer in sorted(participant.stop_requesters):
             text = limits.clip(reason)
             message = TeamMemberLeft(job=participant.join.job, id=participant.id, clean=clean, text=text)
-            if peer == self._directory.me.peer:
+            if peer == self._peers.me.peer:
                 self.on_member_left(peer, message, now, out)
             elif self._peers.is_up(peer):
                 out.append(Send(peer, message))
