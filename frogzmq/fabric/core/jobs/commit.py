@@ -57,6 +57,12 @@ class Promise:
     participants: list[RoundParticipant]
 
 
+def participants_on(message: RoundPropose, peer: PeerId) -> dict[int, int]:
+    """Return the ids of a round's participants on one machine, by node rank."""
+    entries = enumerate(message.participants)
+    return {node_rank: id_ for node_rank, (index, id_, _) in entries if message.peers[index] == peer}
+
+
 class TwoPhaseCommit:
     """Decides proposed rounds, as their coordinator or as a voter.
 
@@ -170,11 +176,7 @@ class TwoPhaseCommit:
 
     def _included_participants(self, message: RoundPropose) -> list[LocalParticipant]:
         """Return the local participants that a proposal includes."""
-        ids = {
-            participant_id
-            for index, participant_id, _ in message.participants
-            if message.peers[index] == self._id
-        }
+        ids = set(participants_on(message, self._id).values())
         return [participant for participant in self._participants.values() if participant.id in ids]
 
     def _objection(self, message: RoundPropose) -> str:
@@ -192,8 +194,7 @@ class TwoPhaseCommit:
             if peer != self._id and not self._peers.is_up(peer):
                 return f"{name} cannot reach {self._peers.name_of(peer)} yet"
         included = self._included_participants(message)
-        num_local = sum(message.peers[index] == self._id for index, _, _ in message.participants)
-        if len(included) != num_local or any(
+        if len(included) != len(participants_on(message, self._id)) or any(
             participant.round or participant.promised_round not in ("", message.round)
             for participant in included
         ):
@@ -202,14 +203,11 @@ class TwoPhaseCommit:
 
     def _round_participants(self, message: RoundPropose) -> list[RoundParticipant]:
         """Build the list of a round's participants that is sent to the local processes."""
-        rows = self._directory.eligible_records(message.job)
+        entries = self._directory.participants(message.job)
+        listed = {(machine.peer, entry.id): (machine, entry.pid) for machine, entry in entries}
         participants = []
         for index, participant_id, num_ranks in message.participants:
-            row = rows[message.peers[index]]
-            machine = row.who
-            pid = next(
-                participant.pid for participant in row.participants if participant.id == participant_id
-            )
+            machine, pid = listed[message.peers[index], participant_id]
             address = machine.endpoints[0] if machine.endpoints else machine.local_endpoint
             participants.append(
                 RoundParticipant(

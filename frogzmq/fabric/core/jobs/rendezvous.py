@@ -24,7 +24,7 @@ from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.effects import Effect, Send, SendToProcess, Warn
 from frogzmq.fabric.core.events import JobClosed, JobRequestReceived, PeerDown
 from frogzmq.fabric.core.gossip.swim import Membership
-from frogzmq.fabric.core.jobs.commit import Candidates, Promise, TwoPhaseCommit
+from frogzmq.fabric.core.jobs.commit import Candidates, Promise, TwoPhaseCommit, participants_on
 from frogzmq.fabric.core.jobs.directory import ACTIVE_STATES, JobDirectory, MergeResult
 from frogzmq.fabric.core.jobs.heartbeats import HeartbeatRelay
 from frogzmq.fabric.core.jobs.kv_store import KeyValueStore
@@ -92,11 +92,7 @@ class Round:
 
     def has_participant_on(self, peer: PeerId) -> bool:
         """Return whether a process on that machine is still in the round."""
-        entries = enumerate(self.message.participants)
-        peers = self.message.peers
-        return any(
-            peers[index] == peer and node_rank not in self.departed for node_rank, (index, _, _) in entries
-        )
+        return any(node_rank not in self.departed for node_rank in participants_on(self.message, peer))
 
     def record_departures(
         self, peer: PeerId, row: JobRecordMessage | None, reason: str = ""
@@ -109,13 +105,9 @@ class Round:
             {participant.id: participant for participant in row.participants} if row is not None else {}
         )
         notifications = []
-        for node_rank, (index, participant_id, _) in enumerate(self.message.participants):
+        for node_rank, participant_id in participants_on(self.message, peer).items():
             participant = participants.get(participant_id)
-            if (
-                self.message.peers[index] != peer
-                or node_rank in self.departed
-                or (participant and participant.state in ACTIVE_STATES)
-            ):
+            if node_rank in self.departed or (participant and participant.state in ACTIVE_STATES):
                 continue
             clean = participant is not None and participant.state == ParticipantState.LEFT
             self.departed[node_rank] = clean
@@ -628,8 +620,8 @@ class Jobs:
         round_ = Round(message, KeyValueStore(message.round, self.id, message.peers, self.peers.name_of))
         self.rounds[message.round] = round_
         local = {participant.id: participant for participant in self.participants.values()}
-        for node_rank, (index, participant_id, _) in enumerate(message.participants):
-            participant = local.get(participant_id) if message.peers[index] == self.id else None
+        for node_rank, participant_id in participants_on(message, self.id).items():
+            participant = local.get(participant_id)
             if participant is not None:
                 participant.state = ParticipantState.RUNNING
                 participant.round = message.round
