@@ -26,6 +26,7 @@ from enum import Enum, auto
 
 from frogzmq.base.types import PeerId
 from frogzmq.fabric.core.connections.table import PeerTable
+from frogzmq.fabric.core.effects import Effect, Warn
 from frogzmq.fabric.core.gossip.anti_entropy import (
     AntiEntropy,
     ReplicatedTable,
@@ -44,6 +45,7 @@ FINISHED_LIFETIME_S = 60.0  # long enough for a finished job's last record to re
 REFRESHES_PER_LIFETIME = 3  # how many times per lifetime the owner republishes a record that is in use
 HOP_COST_S = 1.0  # subtracted from the lifetime at each hop, as an upper estimate of the transit time
 EXPIRY_INTERVAL_S = 1.0  # records that expire within this time are removed together
+FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 VERSIONS_PER_MS = 1000  # exceeds any real publishing rate, so a restarted peer begins above its old versions
 MAX_VERSION = (1 << 63) - 1
 ACTIVE_STATES = (ParticipantState.WAITING, ParticipantState.RUNNING, ParticipantState.MEMBER)
@@ -113,6 +115,8 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
         self.capacity = limits.JOB_ROWS
         self.evicted = 0  # records of finished jobs that were removed early because the table was full
         self.dropped = 0  # records of active jobs that did not fit
+        self._overflow_reported = 0
+        self._warn_at = -math.inf
         self.deadline = math.inf
         self._peers = peers
         self._members = members
@@ -260,18 +264,22 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
             self.evicted += 1
         return victim is not None
 
-    def overflow_warning(self) -> str:
-        """Return the warning to log when the table has overflowed."""
+    def report_overflow(self, now: float, out: list[Effect]) -> None:
+        """Log a warning if the table has overflowed since the last one."""
+        if self.evicted + self.dropped == self._overflow_reported or now < self._warn_at:
+            return
+        self._overflow_reported = self.evicted + self.dropped
+        self._warn_at = now + FULL_WARNING_INTERVAL_S
         text = (
             f"The job table of {self._peers.me.name} is full ({self.capacity} records, one per job and "
             f"machine). So far, {self.evicted} records of finished jobs were evicted early"
         )
-        if not self.dropped:
-            return f"{text}. Running jobs are not affected."
-        return (
-            f"{text} and {self.dropped} records of running jobs were dropped. Jobs may be slow to start; "
-            "run fewer of them at a time."
-        )
+        if self.dropped:
+            text += f" and {self.dropped} records of running jobs were dropped. "
+            text += "Jobs may be slow to start; run fewer of them at a time."
+        else:
+            text += ". Running jobs are not affected."
+        out.append(Warn(text))
 
     def _priority(self, row: JobRecordMessage, expires_at: float) -> tuple[int, float]:
         """Return the eviction sort key of a record. The lowest key is evicted first.

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.connections.table import PeerTable
 from frogzmq.fabric.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
+from frogzmq.fabric.core.events import JobRequestReceived
 from frogzmq.fabric.core.jobs.directory import JobDirectory
 from frogzmq.fabric.core.jobs.participants import LocalParticipant, denial_text, team_members
 from frogzmq.fabric.wire import limits
@@ -125,10 +126,12 @@ class HeartbeatRelay:
             if is_other and (shares_view or shares_end):
                 local.partners.add((heartbeat.who.peer, theirs.pid))
 
-    def on_loading_samples(self, conn: ConnId, loading: LoadingSamples) -> None:
+    def on_loading_samples(
+        self, event: JobRequestReceived, loading: LoadingSamples, now: float, out: list[Effect]
+    ) -> None:
         """Remember which samples a local member is loading, for its final heartbeat."""
-        if conn in self._local:
-            self._loading[conn] = loading
+        if event.conn in self._local:
+            self._loading[event.conn] = loading
 
     def on_local_departure(
         self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]

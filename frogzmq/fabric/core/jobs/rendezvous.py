@@ -21,7 +21,7 @@ from random import Random
 from typing import Any
 
 from frogzmq.base.types import ConnId, PeerId
-from frogzmq.fabric.core.effects import Effect, Send, SendToProcess, Warn
+from frogzmq.fabric.core.effects import Effect, Send, SendToProcess
 from frogzmq.fabric.core.events import JobClosed, JobRequestReceived, PeerDown
 from frogzmq.fabric.core.gossip.swim import Membership
 from frogzmq.fabric.core.jobs.commit import Candidates, Promise, TwoPhaseCommit, participants_on
@@ -72,9 +72,6 @@ NOTE_INTERVAL_S = 5.0
 # A changed job record is pushed to the job's machines and to this many random connected peers. Gossip carries
 # it to the remaining peers.
 PUSH_FANOUT = 32
-FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
-
-AddPeer = Callable[[Identity, float, list[Effect]], None]
 
 
 @dataclass(slots=True)
@@ -166,7 +163,7 @@ class Jobs:
         self,
         membership: Membership,
         rng: Random,
-        add_peer: AddPeer,
+        add_peer: Callable[[Identity, float, list[Effect]], None],
         measured_identity: Callable[[], Identity],
     ) -> None:
         self.peers = membership.peers
@@ -193,8 +190,6 @@ class Jobs:
         # by job: the earliest time to propose after an aborted round
         self._next_proposal_at: dict[str, float] = {}
         self._recheck_at: dict[str, float] = {}  # by job
-        self._overflow_reported = 0
-        self._warn_at = -math.inf
         # Starts at a random value, so that the ids differ from those used before a restart of the peer.
         self._last_participant_id = rng.randrange(1 << 30)
         self.events: dict[type, Callable[..., None]] = {
@@ -208,7 +203,7 @@ class Jobs:
             JobClose: self._on_close,
             KeyValueRequest: self._on_local_key_value,
             SendHeartbeat: self._on_local_heartbeat,
-            LoadingSamples: self._on_loading_samples,
+            LoadingSamples: self.teams.on_loading_samples,
             TeamStopRequest: self.stops.on_command,
             WorkerStopRequest: self.stops.on_worker_request,
         }
@@ -326,11 +321,6 @@ class Jobs:
             SendToProcess(event.conn, JobStatusReply(req=query.req, waiting=waiting, team=team_running))
         )
 
-    def _on_loading_samples(
-        self, event: JobRequestReceived, request: LoadingSamples, now: float, out: list[Effect]
-    ) -> None:
-        self.teams.on_loading_samples(event.conn, request)
-
     def _on_local_heartbeat(
         self, event: JobRequestReceived, request: SendHeartbeat, now: float, out: list[Effect]
     ) -> None:
@@ -359,9 +349,8 @@ class Jobs:
     ) -> None:
         round_ = self.rounds.get(request.round)
         if round_ is None:
-            text = (
-                f"Round {request.round[:8]} of the job has ended on {self.peers.me.name}, or never ran there."
-            )
+            name = self.peers.me.name
+            text = f"Round {request.round[:8]} of the job has ended on {name}, or never ran there."
             outcome = KeyValueOutcome(code="PeerUnreachable", text=text)
             out.append(SendToProcess(event.conn, KeyValueReply(req=request.req, outcome=outcome)))
         else:
@@ -379,7 +368,7 @@ class Jobs:
         participants = [participant.to_record(now) for participant in self._local_participants(job)]
         participants += self.departed.get(job, ())
         row = self.directory.publish(job, [*participants, *extra], now, in_use=bool(participants))
-        self._report_overflow(now, out)
+        self.directory.report_overflow(now, out)
         neighbors = self.peers.reachable()
         if len(neighbors) > PUSH_FANOUT:
             job_peers = [peer for peer in self.directory.eligible_records(job) if self.peers.is_up(peer)]
@@ -390,7 +379,7 @@ class Jobs:
     def _on_row(self, peer: PeerId, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
         previous_row = self.directory.eligible_records(row.job).get(row.who.peer)
         outcome = self.directory.merge(row, now)
-        self._report_overflow(now, out)
+        self.directory.report_overflow(now, out)
         if outcome == MergeResult.REFUTE:
             self._publish(row.job, now, out)
         if outcome != MergeResult.STORED:
@@ -406,14 +395,6 @@ class Jobs:
             self._close_job(row.job, f"Job {row.job!r} was closed on {row.who.name}.", now, out)
         self._update_rounds(row.job, row.who.peer, now, out)
         self._maybe_propose(row.job, now, out)
-
-    def _report_overflow(self, now: float, out: list[Effect]) -> None:
-        table = self.directory
-        if table.evicted + table.dropped == self._overflow_reported or now < self._warn_at:
-            return
-        self._overflow_reported = table.evicted + table.dropped
-        self._warn_at = now + FULL_WARNING_INTERVAL_S
-        out.append(Warn(table.overflow_warning()))
 
     def _is_awaited(self, job: str, peer: PeerId) -> bool:
         return any(
