@@ -9,9 +9,10 @@ decides which peers are alive and which links are needed.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
+from frogzmq.base.types import PeerId
 from frogzmq.fabric.core.connections.contact import (
     INBOUND_SCHEME,
     REACHABLE,
@@ -22,6 +23,7 @@ from frogzmq.fabric.core.connections.contact import (
     Seed,
     State,
     address_of,
+    attempt_timeout_text,
     describe_peer,
     host_of,
     path_name,
@@ -243,6 +245,91 @@ class Dialer:
         if ready and not any(attempt.hello_sent for attempt in contact.dialing.attempts.values()):
             contact.dialing.attempts[ready[-1]].hello_sent = True
             self.send_hello(ready[-1])
+
+
+class Seeds:
+    """Dials each configured address until a peer responds there.
+
+    ``on_changed`` is called with a seed that has become due for ``on_timer``.
+    """
+
+    def __init__(self, dialer: Dialer, on_changed: Callable[[Seed], None]) -> None:
+        self._seeds: dict[str, Seed] = {}
+        self._dialer = dialer
+        self._on_changed = on_changed
+
+    def __contains__(self, endpoint: str) -> bool:
+        return endpoint in self._seeds
+
+    def add(self, endpoint: str, now: float) -> None:
+        if endpoint not in self._seeds and len(self._seeds) < self._dialer.settings.max_peers:
+            self._seeds[endpoint] = Seed(endpoint)
+            self.redial(endpoint, now)
+
+    def redial(self, endpoint: str, now: float) -> None:
+        """Forget which peer is at an address, and dial it without waiting."""
+        seed = self._seeds[endpoint]
+        seed.peer = None
+        seed.deadline = now
+        self._on_changed(seed)
+
+    def redial_lost(self, contacts: Mapping[PeerId, Contact], now: float) -> None:
+        """Redial the addresses whose peers are no longer dialed as ``contacts``."""
+        for seed in self._seeds.values():
+            if seed.peer is not None:
+                contact = contacts.get(seed.peer)
+                if contact is None or (contact.state == State.DOWN and not contact.is_configured):
+                    self.redial(seed.endpoint, now)
+
+    def reset_backoff(self, now: float) -> None:
+        for seed in self._seeds.values():
+            if seed.peer is None:
+                seed.failures = 0
+                if not seed.dialed:
+                    self.redial(seed.endpoint, now)
+
+    def extend_timeouts(self, delay_s: float) -> None:
+        for seed in self._seeds.values():
+            if seed.dialed:
+                seed.deadline += delay_s
+
+    def on_timer(self, seed: Seed, now: float) -> None:
+        timeout_s = self._dialer.settings.hello_timeout_s
+        if seed.dialed:
+            self.on_failed(seed, attempt_timeout_text(seed.connected), now)
+        elif seed.endpoint in self._dialer.links:  # a contact is using this address, so wait for the outcome
+            seed.deadline = now + timeout_s
+        else:
+            seed.dialed = True
+            seed.deadline = now + timeout_s * min(seed.failures + 1, MAX_TIMEOUT_FACTOR)
+            self._dialer.dial(seed, seed.endpoint, "")
+
+    def on_connected(self, seed: Seed) -> None:
+        seed.connected = True
+
+    def on_welcome(self, seed: Seed, peer: PeerId) -> None:
+        """Record which peer has responded. The caller takes over the link."""
+        seed.peer = peer
+        seed.error = ""
+        seed.other_protocol = None
+        seed.failures = 0
+        seed.dialed = False
+
+    def on_failed(
+        self, seed: Seed, reason: str, now: float, *, is_self: bool = False, other_protocol: int | None = None
+    ) -> None:
+        """Close the link of a seed at which no usable peer responded, and schedule a retry."""
+        self._dialer.disconnect(seed.endpoint)
+        seed.dialed = False
+        seed.connected = False
+        seed.error = reason
+        seed.is_self = is_self
+        seed.other_protocol = other_protocol
+        seed.deadline = now + self._dialer.backoff(seed.failures)
+        seed.failures += 1
+
+    def snapshot(self) -> list[dict[str, object]]:
+        return [seed.row() for seed in self._seeds.values() if seed.peer is None]
 
 
 # ----------------------------------------------------------------------------------------------------

@@ -33,7 +33,7 @@ from frogzmq.fabric.core.connections.contact import (
     unauthorized_text,
     unreachable_text,
 )
-from frogzmq.fabric.core.connections.dialer import MAX_TIMEOUT_FACTOR, Dialer, PathSearch
+from frogzmq.fabric.core.connections.dialer import Dialer, PathSearch, Seeds
 from frogzmq.fabric.core.connections.routes import SAME_NETWORK, Route
 from frogzmq.fabric.core.effects import Attach, Effect, ReplyOn, SendOnLink
 from frogzmq.fabric.core.events import (
@@ -72,7 +72,7 @@ class PeerTable:
     ``silent_dead_after_s``. ``PeerUp`` and ``PeerDown`` notify the rest of the core. Each ``PeerUp`` starts a
     new *epoch* (a numbered period of connectivity), because messages that were in flight may have been lost.
 
-    The table has a ``Contact`` for each peer, and a ``Seed`` for each configured address. A contact is *idle*
+    The table has a ``Contact`` for each peer, and ``Seeds`` for the configured addresses. A contact is *idle*
     if no job needs it. The gossip protocol (SWIM) then decides whether it is alive. An *instance* is one run
     of a peer process, and a *challenger* is a second instance that claims a connected peer's identity.
 
@@ -92,11 +92,11 @@ class PeerTable:
         self.fatal: str | None = None
         self.denied = self.authorization.denied
         self.contacts: dict[PeerId, Contact] = {}
-        self._seeds: dict[str, Seed] = {}
         self._dialer = Dialer(me, settings, rng)
         self._search = PathSearch(self._dialer)
         # Items whose deadlines may have changed since the last ``_finish``.
         self._changed: list[Contact | Seed] = []
+        self._seeds = Seeds(self._dialer, self._changed.append)
         self._timers: list[tuple[float, float, int, Contact | Seed]] = []  # (run at, deadline, serial, item)
         self._timer_count = self._nonce = self._last_epoch = 0
         self._network_traffic_at = -math.inf  # when anything last arrived from another machine
@@ -194,23 +194,12 @@ class PeerTable:
 
     def add_seed(self, endpoint: str, now: float) -> list[Effect]:
         """Add a configured address. It is dialed indefinitely, whichever peer is behind it."""
-        if endpoint not in self._seeds and len(self._seeds) < self.settings.max_peers:
-            self._seeds[endpoint] = Seed(endpoint)
-            self._schedule_seed(self._seeds[endpoint], now)
+        self._seeds.add(endpoint, now)
         return self._finish(now)
-
-    def _schedule_seed(self, seed: Seed, now: float) -> None:
-        seed.peer = None
-        seed.deadline = now
-        self._changed.append(seed)
 
     def redial_seeds(self, now: float) -> list[Effect]:
         """Redial the configured addresses whose peers have been removed from the table."""
-        for seed in self._seeds.values():
-            contact = self.contacts.get(seed.peer) if seed.peer is not None else None
-            gone = contact is None or (contact.state == State.DOWN and not contact.is_configured)
-            if seed.peer is not None and gone:
-                self._schedule_seed(seed, now)
+        self._seeds.redial_lost(self.contacts, now)
         return self._finish(now)
 
     def add_known_host(self, who: Identity, addresses: list[str], now: float) -> list[Effect]:
@@ -335,14 +324,14 @@ class PeerTable:
         """Handle a different protocol version at ``source``, which is a dialed endpoint or a peer ID."""
         owner = self._touch_owner(source) or self._touch_contact(PeerId(source))
         name = describe_peer(owner.who) if isinstance(owner, Contact) else f"the peer at {source}"
-        self._on_refused(
-            owner, source, LinkFailure(str(VersionMismatch(PROTOCOL, remote_version, name))), now
-        )
+        reason = str(VersionMismatch(PROTOCOL, remote_version, name))
         if isinstance(owner, Seed):
-            owner.other_protocol = remote_version
-        elif owner is not None and owner.state not in ATTACHED:
-            owner.other_protocol = remote_version
-            owner.mismatch_at = now
+            self._seeds.on_failed(owner, reason, now, other_protocol=remote_version)
+        elif owner is not None:
+            self._on_refused(owner, source, LinkFailure(reason), now)
+            if owner.state not in ATTACHED:
+                owner.other_protocol = remote_version
+                owner.mismatch_at = now
         return self._finish(now)
 
     # ---------------------------------------------------------------------- queries
@@ -395,8 +384,7 @@ class PeerTable:
         return who.name if who is not None else peer
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
-        rows = [contact.row(now) for contact in self.contacts.values()]
-        return rows + [seed.row() for seed in self._seeds.values() if seed.peer is None]
+        return [contact.row(now) for contact in self.contacts.values()] + self._seeds.snapshot()
 
     def check(self) -> None:
         """Assert the invariants. Used by tests and the simulator."""
@@ -565,7 +553,7 @@ class PeerTable:
     # --------------------------------------------------------------- outbound links
     def _on_link_up(self, owner: Contact | Seed, endpoint: str, now: float) -> None:
         if isinstance(owner, Seed):
-            owner.connected = True
+            self._seeds.on_connected(owner)
         elif endpoint in owner.search.trials:
             self._search.on_trial_connected(owner, endpoint, now)
             return
@@ -582,8 +570,7 @@ class PeerTable:
 
     def _on_link_down(self, owner: Contact | Seed, endpoint: str, failure: LinkFailure, now: float) -> None:
         if isinstance(owner, Seed):
-            self._on_seed_failed(owner, failure.reason, now)
-            owner.is_self = failure.fault == LinkFault.OWN_ADDRESS
+            self._seeds.on_failed(owner, failure.reason, now, is_self=failure.fault == LinkFault.OWN_ADDRESS)
         elif endpoint in owner.search.trials:
             self._search.on_trial_failed(owner, endpoint, now)
         elif endpoint in owner.dialing.attempts:
@@ -635,8 +622,7 @@ class PeerTable:
             if isinstance(owner, Contact):
                 self._on_wrong_peer(owner, endpoint, text, now)
             else:
-                self._on_seed_failed(owner, text, now)
-                owner.is_self = is_self
+                self._seeds.on_failed(owner, text, now, is_self=is_self)
         elif isinstance(owner, Seed):
             self._adopt_seed_link(owner, who, now)
         elif who.peer == owner.peer:
@@ -645,7 +631,7 @@ class PeerTable:
             owner.seeds.pop(endpoint, None)
             text = f"its address {endpoint} now belongs to {describe_peer(who)}"
             self._on_wrong_peer(owner, endpoint, text, now)
-            self._schedule_seed(self._seeds[endpoint], now)
+            self._seeds.redial(endpoint, now)
         else:
             text = f"reached {describe_peer(who)} instead of {describe_peer(owner.who)}"
             self._on_wrong_peer(owner, endpoint, text, now)
@@ -661,13 +647,9 @@ class PeerTable:
         """Transfer a seed's link to the contact of the peer that responded."""
         contact = self._get_or_create(who)
         if contact is None:
-            self._on_seed_failed(seed, self._full_text(), now)
+            self._seeds.on_failed(seed, self._full_text(), now)
             return
-        seed.peer = PeerId(who.peer)
-        seed.error = ""
-        seed.other_protocol = None
-        seed.failures = 0
-        seed.dialed = False
+        self._seeds.on_welcome(seed, contact.peer)
         contact.seeds[seed.endpoint] = ""
         # If the peer is already connected at another address, keep that link.
         if contact.state in REACHABLE:
@@ -736,13 +718,13 @@ class PeerTable:
             self._dialer.disconnect(contact.endpoint)
         contact.endpoint = endpoint
 
-    def _on_refused(self, owner: Contact | Seed | None, endpoint: str, why: LinkFailure, now: float) -> None:
+    def _on_refused(self, owner: Contact | Seed, endpoint: str, why: LinkFailure, now: float) -> None:
         """Handle a handshake that was refused or that failed because of a version mismatch."""
         if isinstance(owner, Seed):
-            self._on_seed_failed(owner, why.reason, now)
-        elif owner is not None and endpoint in owner.search.trials:
+            self._seeds.on_failed(owner, why.reason, now)
+        elif endpoint in owner.search.trials:
             self._search.on_trial_failed(owner, endpoint, now)
-        elif owner is not None:
+        else:
             # If only a replacement for an existing link was refused, the peer is not marked as down.
             is_replacement = bool(owner.endpoint) and endpoint in owner.dialing.attempts
             if owner.state != State.DOWN and not is_replacement:
@@ -832,16 +814,6 @@ class PeerTable:
         if challenger is not None:
             self._take_over(contact, challenger, now)
 
-    def _on_seed_failed(self, seed: Seed, reason: str, now: float) -> None:
-        """Record that no usable peer responded at a configured address, and schedule a retry."""
-        self._dialer.disconnect(seed.endpoint)
-        seed.dialed = False
-        seed.connected = False
-        seed.error = reason
-        seed.other_protocol = None
-        seed.deadline = now + self._dialer.backoff(seed.failures)
-        seed.failures += 1
-
     # ------------------------------------------------------- when the network changes
     # A connection whose address is gone does not close: it just stays silent. And after an outage, both TCP
     # and the redials wait for about as long as it lasted. Neither is waited for if there is evidence that the
@@ -861,11 +833,7 @@ class PeerTable:
                 if contact.state not in ATTACHED:
                     contact.dialing.passes = 0  # the earlier failures may have been this machine's fault
                 self._reconnect(contact, now, addresses_changed=addresses_changed)
-        for seed in self._seeds.values():
-            if seed.peer is None:
-                seed.failures = 0
-                if not seed.dialed:
-                    self._schedule_seed(seed, now)
+        self._seeds.reset_backoff(now)
 
     def _reconnect(self, contact: Contact, now: float, *, addresses_changed: bool) -> None:
         """Check that the link to ``contact`` still works, or dial it without waiting if there is none.
@@ -923,9 +891,7 @@ class PeerTable:
                 contact.since += suspended_s
             if contact.challenger is not None:
                 contact.challenger.deadline += suspended_s
-        for seed in self._seeds.values():
-            if seed.dialed:
-                seed.deadline += suspended_s
+        self._seeds.extend_timeouts(suspended_s)
 
     def _due(self, item: Contact | Seed) -> float:
         """Return the earliest time at which ``item`` needs attention."""
@@ -968,7 +934,7 @@ class PeerTable:
             if self._due(item) > now:
                 continue
             if isinstance(item, Seed):
-                self._on_seed_timer(item, now)
+                self._seeds.on_timer(item, now)
             else:
                 self._on_contact_timer(item, now)
         self._schedule_changed(now)
@@ -983,18 +949,6 @@ class PeerTable:
         out = self._dialer.out
         self._dialer.out = []
         return out
-
-    def _on_seed_timer(self, seed: Seed, now: float) -> None:
-        if seed.dialed:
-            self._on_seed_failed(seed, attempt_timeout_text(seed.connected), now)
-        # If a contact is using this address, wait for the outcome.
-        elif seed.endpoint in self._dialer.links:
-            seed.deadline = now + self.settings.hello_timeout_s
-        else:
-            timeout_factor = min(seed.failures + 1, MAX_TIMEOUT_FACTOR)
-            seed.dialed = True
-            seed.deadline = now + self.settings.hello_timeout_s * timeout_factor
-            self._dialer.dial(seed, seed.endpoint, "")
 
     def _on_contact_timer(self, contact: Contact, now: float) -> None:
         dialing = contact.dialing
