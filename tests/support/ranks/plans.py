@@ -115,11 +115,10 @@ class PlanExecutor:
 
     def _reduce_pieces(self) -> None:
         plan = self.plan
-        divide_by = plan.size if plan.descriptor.reduce == ReduceOp.AVG else 0
         for piece in range(plan.num_pieces):
             for host in plan.reducers(piece):
                 sources = [self._parts[host, part, span] for part, span in plan.sources(piece)]
-                self._results[host, piece] = self.reduce_fn(sources, divide_by)
+                self._results[host, piece] = self.reduce_fn(sources, plan.divide_by)
             for target in plan.receivers(piece):
                 data = self._results[plan.sender(piece), piece]
                 self._count_transfer(plan.sender(piece), target, data)

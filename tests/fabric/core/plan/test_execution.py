@@ -107,6 +107,17 @@ def test_modes_are_bitwise_equal_for_every_dtype_and_reduce_op(dtype_and_op, mac
     assert distinct_results == {reference_result(plan, inputs)}
 
 
+@pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
+@pytest.mark.parametrize("machines", [(0, 0, 0), (0, 0, 1), (0, 1, 0, 1), (0, 1, 2)], ids=str)
+def test_average_is_over_the_ranks_however_many_share_a_machine(mode, machines):
+    values = np.random.default_rng(0).integers(-100, 100, (len(machines), 300)).astype(np.float32)
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.AVG, "float32", (300,))
+    plan = make_plan(descriptor, hosts_for(*machines), mode, Order.MACHINE, chunk_bytes=512, small_bytes=0)
+    executor = execute(plan, list(values.view(np.uint8)))
+    for rank in range(len(machines)):
+        assert executor.result(rank) == values.mean(axis=0).tobytes()
+
+
 def test_rank_placement_affects_the_result_only_with_machine_order():
     dtype = dtype_of("float32")
     inputs = [sample(dtype, 1000, rank, special=False) for rank in range(4)]
