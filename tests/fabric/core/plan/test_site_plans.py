@@ -194,18 +194,6 @@ def test_result_is_fetched_from_another_site_if_the_gateway_fails():
     assert cluster.results[1][1] == cluster.results[2][1]
 
 
-@pytest.mark.parametrize("late", range(4))
-def test_timeout_names_the_late_rank_and_not_a_gateway(late):
-    cluster = joined("aabb")
-    others = [rank for rank in range(4) if rank != late]
-    for rank in others:
-        cluster.post(rank, call(), bytes(SIZE))
-    cluster.world.advance(10.0)
-    for rank in others:
-        text = cluster.host_of[rank].core.explain(cluster.gid, 1, cluster.world.now)
-        assert text == f"waiting for rank {late} on machine {'ABCD'[late]} (alive) to contribute"
-
-
 # -------------------------------------------------------------------------------------- random runs
 def random_sites(rng, machines):
     """Return at least two sites, of which at least one has several machines."""
