@@ -142,6 +142,32 @@ def test_first_table_takes_effect_as_soon_as_the_last_link_is_measured() -> None
     assert [rates for _, _, rates in tables(cluster)] == [list(HOME_UPLINKS.values())] * 3
 
 
+def test_all_machines_learn_of_a_new_table_without_waiting_for_a_retransmission() -> None:
+    """A machine holds back its large operations until then."""
+    delay_s = 0.01
+    cluster = Cluster([1, 1, 1], link=LinkModel(delay_s=delay_s))
+    cluster.join()
+    measure_uplinks(cluster, HOME_UPLINKS)
+    cluster.world.run(lambda: any(version for version, _, _ in tables(cluster)))
+    cluster.world.advance(2 * delay_s)
+    assert [rates for _, _, rates in tables(cluster)] == [list(HOME_UPLINKS.values())] * 3
+
+
+def test_late_ranks_plan_an_operation_as_the_first_did_although_two_tables_have_followed() -> None:
+    cluster = Cluster([1, 1, 1], mode=Mode.SHARD)
+    cluster.join()
+    descriptor, data = all_reduce_of(30_000), random_inputs(3, 30_000)
+    cluster.post(0, descriptor, data[0])
+    for rates in (HOME_UPLINKS, {"A": 10e6, "B": 100e6, "C": 100e6}):
+        measure_uplinks(cluster, rates)
+        cluster.world.advance(5.0)
+    assert [version for version, _, _ in tables(cluster)] == [2, 2, 2]
+    for rank in (1, 2):
+        cluster.post(rank, descriptor, data[rank])
+    cluster.run(1)
+    assert cluster.results == {rank: {1: expected_result(cluster, descriptor, data)} for rank in range(3)}
+
+
 def test_greatly_overestimated_link_loses_its_share_even_for_a_small_gain() -> None:
     """A busy machine may not saturate its link, which then seems fast until it gets most of the work."""
     cluster = Cluster([1, 1, 1, 1])
