@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -251,6 +252,39 @@ def test_every_kind_matches_the_reference(
                 machines.close()
     for arena in arenas:
         arena.close()
+
+
+def check_against_reference(descriptor: Descriptor, placement: str, mode: Mode, arenas: list) -> None:
+    hosts = make_hosts(dict(enumerate(map(PeerId, placement))))
+    plan = make_plan(descriptor, hosts, mode, Order.MACHINE, chunk_bytes=CHUNK, small_bytes=0)
+    inputs = make_inputs(descriptor, len(placement), seed=0)
+    machines = Machines(plan, arenas)
+    machines.run(inputs, late_host=0)
+    machines.check(results(descriptor, inputs, [host.ranks for host in hosts], Order.MACHINE))
+    machines.close()
+
+
+@pytest.mark.parametrize("nbytes", [8, 3 * CHUNK + 1000])
+@pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
+@pytest.mark.parametrize(("kind", "reduce"), OPS, ids=lambda value: value.name.lower())
+def test_every_kind_matches_the_reference_on_three_machines(
+    kind: OpKind, reduce: ReduceOp, mode: Mode, nbytes: int
+) -> None:
+    root = 1 if kind in ROOTED else -1
+    descriptor = make_descriptor(kind, reduce, "float32", nbytes, root, world=4, uneven=False)
+    check_against_reference(descriptor, "abca", mode, [None] * 3)
+
+
+@pytest.mark.parametrize("empty_rank", range(3))
+def test_all_gather_in_shared_memory_allows_a_rank_to_contribute_nothing(
+    empty_rank: int, tmp_path: Path
+) -> None:
+    splits = tuple(0 if rank == empty_rank else INLINE_BYTES for rank in range(3))
+    descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "float32", (sum(splits),), splits=splits)
+    with closing(
+        Arena(tmp_path / "shm", max_bytes=64 << 20, fallback=tmp_path / "disk", warn=print)
+    ) as arena:
+        check_against_reference(descriptor, "aaa", Mode.AUTO, [arena])
 
 
 def test_parts_of_other_machines_stay_intact_until_close() -> None:
