@@ -59,7 +59,7 @@ def test_rank_that_received_different_bytes_is_reported_without_its_machine() ->
     )
     assert divergence is not None
     assert (divergence.aspect, divergence.hosts, divergence.ranks) == ("rank", (), (1,))
-    assert "the bytes received by rank 1 differ" in describe(divergence, NAMES)
+    assert describe(divergence, NAMES) == "the bytes received by rank 1 differ from the result on its machine"
 
 
 def test_both_machines_are_reported_if_there_is_no_majority() -> None:
