@@ -86,6 +86,13 @@ def test_a_non_finite_gradient_is_left_out_and_named(scripted: ScriptedTeam, kin
     assert math.isnan(row["loss"])
 
 
+def test_only_the_member_and_step_with_a_non_finite_gradient_are_logged(scripted: ScriptedTeam) -> None:
+    good, bad = scripted.run(partial(train, "exact", set()), partial(train, "exact", {1}))
+    named = re.findall(r"The gradient of (.+) in step (\d+) contained NaN", good.log)
+    assert named == [(str(bad), "1")]
+    assert good.notes[1]["skipped"] == bad.notes[1]["own"]
+
+
 @pytest.mark.parametrize("kind", ["exact", "quantized"])
 def test_with_a_scaler_all_members_back_off_together(scripted: ScriptedTeam, kind: str) -> None:
     scripts = (partial(train, kind, bad, scaled=True) for bad in ({2, 5}, {3, 5}))
