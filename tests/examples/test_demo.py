@@ -16,8 +16,6 @@ from pathlib import Path
 import pytest
 from support.running.waiting import wait_until
 
-from frogzmq.workbench.lab import sandbox
-
 DEMO = Path(__file__).resolve().parents[2] / "tools" / "demo"
 # The demo sees an ordinary user without capabilities, who can still read this Python installation.
 AS_ORDINARY_USER = ["unshare", "--user", "--map-user=1000", "--map-group=1000"]
@@ -134,7 +132,7 @@ def require_emulation(prefix=()):
     if not all(map(shutil.which, ("unshare", "ip", "cc"))):
         pytest.skip("needs unshare, ip and a C compiler")
     trial = [*prefix, "unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "true"]
-    if not os.access(sandbox.TUN_DEVICE, os.W_OK) or subprocess.run(trial, check=False).returncode:
+    if not os.access("/dev/net/tun", os.W_OK) or subprocess.run(trial, check=False).returncode:
         pytest.skip("needs namespaces and /dev/net/tun")
 
 

@@ -28,11 +28,12 @@ from pathlib import Path
 from typing import Any
 
 from demo_machines import NAMES, TIMEOUT_S, DemoError, Machines, die_with_parent
+from demo_sandbox import sandbox_lab, unavailable_reason
 
 from frogzmq.errors import FrogError
-from frogzmq.workbench.lab import sandbox
 from frogzmq.workbench.lab.lab import interrupt_on_signals
 from frogzmq.workbench.lab.layout import Layout, load_layout
+from frogzmq.workbench.lab.sandbox import sandboxed
 
 LAYOUT = str(Path(__file__).resolve().parents[2] / "peers" / "labs" / "homes.toml")
 KILLED, JOINING = 1, 3  # machine numbers
@@ -238,7 +239,7 @@ def show_ddp(directory: Path, args: argparse.Namespace, emulation_problem: str) 
     say()
     runs = []
     with (
-        nullcontext() if emulation_problem else sandbox.sandbox_lab(layout) as lab,
+        nullcontext() if emulation_problem else sandbox_lab(layout) as lab,
         Machines(directory, lab) as machines,
     ):
         for backend in args.backends.split(","):
@@ -284,7 +285,7 @@ def show(args: argparse.Namespace, emulation_problem: str) -> int:
 def show_in_sandbox() -> int:
     """Run this script again in private namespaces, and return its exit code."""
     process = subprocess.Popen(
-        sandbox.sandboxed([sys.executable, __file__, *sys.argv[1:], "--in-sandbox"]),
+        sandboxed([sys.executable, __file__, *sys.argv[1:], "--in-sandbox"]),
         env=os.environ | {"TMPDIR": "/dev/shm"},  # private, so that not even SIGKILL leaves files behind
         start_new_session=True,
         preexec_fn=die_with_parent,  # noqa: PLW1509  # the demo has no threads
@@ -318,7 +319,7 @@ def main() -> int:
             return show(args, "")
         say("frogzmq demo: a digit classifier on four simulated machines (about two minutes by default).")
         say()
-        problem = sandbox.unavailable_reason(LAYOUT)
+        problem = unavailable_reason(LAYOUT)
         code = show(args, problem) if problem else show_in_sandbox()
     except (DemoError, FrogError) as error:
         print(f"FAILED: {error}", flush=True)
