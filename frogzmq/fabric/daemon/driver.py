@@ -24,7 +24,6 @@ from frogzmq.base.digests import NO_DIGEST
 from frogzmq.base.types import Descriptor, Digest, GroupId, OpKind, PeerId, Role
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.fabric.core import effects, events
-from frogzmq.fabric.core.collectives.group import Group
 from frogzmq.fabric.core.peer import PeerCore
 from frogzmq.fabric.daemon.workers import BACKGROUND_PRIORITY, Workers
 from frogzmq.fabric.memory.arena import Arena
@@ -49,8 +48,6 @@ _DATA_ERRORS: dict[type, tuple[type[Exception], ...]] = {
     effects.ReducePart: (LookupError, WireError),
     effects.ReducePiece: (LookupError, WireError),
 }
-# The events that make up small operations. They can change only the deadline of their own group.
-_HOT_PATH_EVENTS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
 
 class DriverNetwork(Protocol):
@@ -135,10 +132,6 @@ class Driver:
         }
         self.gather_cache_bytes: int | None = None  # None for the default
         self.records_digests = False  # whether a monitor needs the digests of all part chunks
-        self.deadline_dirty = True  # The core's deadline may have changed. The event loop resets this flag.
-        # Groups whose deadline may have moved earlier through a hot-path event. Those events do not set
-        # ``deadline_dirty``.
-        self.dirty_groups: dict[GroupId, Group] = {}
         self._pending: deque[events.Event] = deque()
         self.is_handling = False  # whether ``feed`` would queue an event instead of handling it
         # source location -> number of internal errors raised there
@@ -204,27 +197,16 @@ class Driver:
             self._pending.clear()
 
     def _handle(self, event: events.Event) -> None:
-        if isinstance(event, _HOT_PATH_EVENTS):
-            gid = event.header.gid if isinstance(event, events.ChunkReceived) else event.gid
-            if gid in self.core.groups:
-                self.dirty_groups[gid] = self.core.groups[gid]
-        else:
-            self.deadline_dirty = True
-            if isinstance(event, events.Received) and type(event.message) in self.message_handlers:
-                self.message_handlers[type(event.message)](event)
-                return
+        if isinstance(event, events.Received) and type(event.message) in self.message_handlers:
+            self.message_handlers[type(event.message)](event)
+            return
         to_execute = self.core.handle(event, self.clock())
         if self._trace:
             log.debug("%r -> %r", event, to_execute)
-        self._execute_all(to_execute)
+        self.execute(to_execute)
 
     def execute(self, to_execute: list[effects.Effect]) -> None:
-        """Execute effects that the core returned from a direct method call instead of from ``feed``."""
-        self.deadline_dirty = True
-        self._execute_all(to_execute)
-
-    def _execute_all(self, to_execute: list[effects.Effect]) -> None:
-        """Execute ``to_execute`` in order. If one effect raises, handle the error and continue."""
+        """Execute effects that the core returned, in order. If one raises, handle the error and continue."""
         handlers = self.effects
         remaining = iter(to_execute)
         while True:

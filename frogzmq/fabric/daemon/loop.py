@@ -122,16 +122,8 @@ class Loop:
             if idle:
                 self._housekeeping(now)
                 sockets.drain_deferred()
-                # If computing a group's deadline raises here, the next tick ends that group.
-                while driver.dirty_groups:
-                    core_deadline = min(
-                        core_deadline, driver.dirty_groups.popitem()[1].deadline, core.peers.deadline
-                    )
-                # Recomputing all deadlines is too slow to do after every small operation.
-                if driver.deadline_dirty:
-                    driver.deadline_dirty = False
-                    core_deadline = core.deadline
-                    self._next_task_at = min(task.deadline for task in self._tasks)
+                core_deadline = core.deadline
+                self._next_task_at = min(task.deadline for task in self._tasks)
             deadline = min(core_deadline, network.deadline)
             if sockets.has_unread:
                 timeout = 0.0
@@ -198,7 +190,6 @@ class Loop:
                 except Exception as error:
                     task.deadline = now + TASK_RETRY_DELAY_S
                     self.driver.handle_internal_error(task, error)
-        self._next_task_at = min(task.deadline for task in self._tasks)
 
     def _trim_if_idle(self, now: float, busy: bool) -> None:
         """Free the memory cached for reuse once the peer has been idle for ``TRIM_AFTER_IDLE_S``."""

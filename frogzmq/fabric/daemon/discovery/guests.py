@@ -61,7 +61,6 @@ class Guests:
         admission.holders.add(conn)
         admission.ends_at = math.inf
         self.deadline = self._driver.clock()
-        self._driver.deadline_dirty = True
         return admission
 
     def _admit(self, conn: RankConnection, request: AdmitMachines) -> None:

@@ -116,7 +116,6 @@ class KnownHostsSync:
         denied = {key for key, host in by_key.items() if not host.allowed}
         trusted = {peer: host.key for peer, host in self.hosts.items() if host.trusted}
         self.driver.core.hosts.load(records, denied, trusted, self.driver.clock())
-        self.driver.deadline_dirty = True  # the replicated table may have scheduled a gossip update
 
     def _authorize(self, previous: dict[PeerId, KnownHost]) -> None:
         """Authorize the trusted hosts. One that was just removed may return only if a new job names it."""

@@ -141,7 +141,6 @@ class Publisher:
                     self._next_report_at = self._next_curves_at = 0.0
         self._driver.records_digests = self._subscribers["contribution"] > 0
         self.deadline = self._next_state_poll_at = 0.0
-        self._driver.deadline_dirty = True  # makes the event loop recompute its deadlines
 
     def run(self, now: float) -> None:
         topics = {topic for topic, count in self._subscribers.items() if count > 0}

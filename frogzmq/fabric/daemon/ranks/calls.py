@@ -90,7 +90,6 @@ class CallServer:
         out: list[CallEffect] = []
         step(now, out)
         self.deadline = self._router.deadline
-        self._driver.deadline_dirty = True
         for effect in out:
             if isinstance(effect, OpenLink):
                 self._open_link(effect.peer, now)

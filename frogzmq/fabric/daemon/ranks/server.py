@@ -461,7 +461,6 @@ class RankServer:
 
     def _schedule_run(self, at: float) -> None:
         self.deadline = min(self.deadline, at)
-        self.driver.deadline_dirty = True
 
     def run(self, now: float) -> None:
         """Resume accepting after ``_refuse`` paused it, and disconnect dead or stalled processes.

@@ -185,7 +185,6 @@ class StoreDisk:
                 core.exchange.stored = frozenset(entry.digest for entry in entries)
                 holdings = [_holding(entry) for entry in entries if entry.announced]
                 core.holdings.publish(holdings, self._driver.clock())
-                self._driver.deadline_dirty = True
             for callback in callbacks:
                 callback()
             self._start_refresh()

@@ -126,7 +126,7 @@ class PublisherHarness:
     def __init__(self, directory: Path) -> None:
         self.machine = Node(directory)
         transport = self.machine.transport
-        driver = SimpleNamespace(core=SimpleNamespace(groups={}), deadline_dirty=False)
+        driver = SimpleNamespace(core=SimpleNamespace(groups={}))
         network: Any = SimpleNamespace(driver=driver, transport=transport)
         self.polls = 0
         self.publisher = Publisher(
