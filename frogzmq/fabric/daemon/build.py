@@ -1,4 +1,4 @@
-"""Builds a peer from its configuration and shuts it down."""
+"""Builds a peer from its configuration, wires its components together, and shuts it down."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import random
 import secrets
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from frogzmq import __version__
 from frogzmq.base.platform import polling
@@ -41,7 +41,7 @@ from frogzmq.fabric.daemon.monitoring.status import UplinkTraffic, receipts_snap
 from frogzmq.fabric.daemon.ranks.calls import CallServer
 from frogzmq.fabric.daemon.ranks.messages import MessageServer
 from frogzmq.fabric.daemon.ranks.queries import QueryServer
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
 from frogzmq.fabric.daemon.recovery import DirectoryRecovery
 from frogzmq.fabric.daemon.store.disk import StoreDisk
 from frogzmq.fabric.daemon.store.transfers import StoreTransfers
@@ -64,6 +64,8 @@ from frogzmq.fabric.wire.messages.session import Stop, StopAnswer, StopIfIdle
 
 log = logging.getLogger("frogzmq.peer")
 
+Handler = TypeVar("Handler")
+
 _LINGER_MS = 300
 # Timeout for locking the known-hosts file. The wait blocks the event loop, so it must be shorter than the
 # time after which other machines consider this one slow (``CoreSettings.slow_after_s``).
@@ -80,6 +82,12 @@ class Peer:
         self.wants_restart = False  # True if the peer stopped in order to be rebuilt
         self._claim = claim
         self._cleanups: list[Callable[[], object]] = []
+        self._requests: RequestHandlers = {
+            Peek: self._on_peek,
+            Stop: self._on_stop,
+            StopIfIdle: self._on_stop_if_idle,
+            WriteEvent: lambda _, event: self._event_file.write(event.kind, event.text),
+        }
         try:
             self._build(config, claim.directory, claim.state_dir, ephemeral)
         except BaseException:
@@ -107,40 +115,30 @@ class Peer:
 
         self.driver = driver = Driver(core, workers, clock, arena)
         driver.gather_cache_bytes = config.gather_cache_bytes
-        self.network = driver.network = network = PeerNetwork(driver, transport, workers)
+        self.network = network = PeerNetwork(driver, transport, workers)
         network.uplink.tunes_congestion_control = config.congestion == "auto"
         # Plaintext chunks could be modified in transit, and would have to be decompressed before their digest
         # can be verified. Compression is therefore off if only control messages are encrypted.
         network.sender.compressor.enabled = config.compression and config.encryption != "control"
-        ranks = self._build_rank_server(runtime_dir, arena, poller, ephemeral)
-
+        self.ranks = RankServer(driver, runtime_dir / SOCKET_NAME, arena, poller, ephemeral)
+        self._cleanups.append(self.ranks.close)
         configured_hosts, seeds = _configured_peers(config)
-        hosts = self._build_known_hosts(state_dir, configured_hosts)
-        identity = partial(_build_identity, config, keys, credentials, transport)
-        addresses = AddressWatcher(driver, transport, lambda: self._names.with_current_name(identity()))
-        tasks: list[PeriodicTask] = [
-            hosts,
-            self._build_tunnels(hosts),
-            addresses,
-            PathCheck(network, ranks),
-            CallServer(network, ranks),
-            BlackHoleDetector(network),
-            transport.relay,
-            self._names,
-            self._build_guests(ephemeral),
-            self._build_store(StoreSettings.of(state_dir, config)),
-        ]
-        if config.discover and config.encryption != "off":
-            lan = LanDiscovery(hosts, addresses, workers)
-            self._cleanups.append(lan.close)
-            tasks.append(lan)
-        recovery = self._build_recovery()  # runs first, so that the other tasks find their files
-        tasks = [recovery, *tasks, *self._build_monitoring(runtime_dir, state_dir)]
-        self.loop = Loop(network, ranks, poller, tasks, state_dir / KEY_FILE)
+        self._build_services(configured_hosts, StoreSettings.of(state_dir, config))
+        self._build_monitoring()
+        self._wire()
+
+        # The known hosts may give this machine another name, which everything below must use.
+        self._hosts.run(clock())
+        tasks = self._build_tasks(config, partial(_build_identity, config, keys, credentials, transport))
+        # An ephemeral peer has the variables of the rank that started it, but may outlive that rank's job.
+        if not ephemeral and (request := enrollment_request(environment())) is not None:
+            self._guests.enroll(None, request)
+        self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
+        self.loop = Loop(network, self.ranks, poller, tasks, state_dir / KEY_FILE)
         self._cleanups.append(self.loop.close)
         for endpoint in seeds:
             driver.execute(core.add_seed(endpoint, clock()))
-        recovery.run(clock())
+        self._recovery.run(clock())
         self._log_ready(core.me)
 
     @staticmethod
@@ -153,62 +151,116 @@ class Peer:
             me.local_endpoint,
         )
 
-    def _build_rank_server(
-        self, runtime_dir: Path, arena: Arena, poller: polling.Poller, ephemeral: bool
-    ) -> RankServer:
-        driver = self.driver
-        self.ranks = driver.ranks = ranks = RankServer(
-            driver, runtime_dir / SOCKET_NAME, arena, poller, ephemeral
-        )
-        self._cleanups.append(ranks.close)
-        MessageServer(driver, ranks)
-        QueryServer(ranks)
-        ranks.requests |= {
-            Peek: self._on_peek,
-            Stop: self._on_stop,
-            StopIfIdle: self._on_stop_if_idle,
-        }
-        return ranks
+    def _build_services(self, configured_hosts: list[KnownHost], store_settings: StoreSettings) -> None:
+        """Create the components that serve the local processes and the other machines."""
+        driver, network, ranks = self.driver, self.network, self.ranks
+        hosts_file = KnownHosts(self._claim.state_dir, _KNOWN_HOSTS_LOCK_TIMEOUT_S)
+        self._hosts = KnownHostsSync(hosts_file, network.transport, driver, configured_hosts)
+        self._names = MachineNames(self._hosts)
+        self._messages = MessageServer(driver, ranks)
+        self._queries = QueryServer(ranks)
+        self._path_check = PathCheck(network)
+        self._calls = CallServer(network)
+        self._guests = Guests(network, ranks)
+        self._cleanups.append(self._guests.close)
+        self._disk = StoreDisk(driver, network.workers, store_settings)
+        self._cleanups.append(self._disk.close)
+        self._transfers = StoreTransfers(network, ranks, self._disk)
+        self._recovery = DirectoryRecovery(self._claim, ranks, network.transport.sockets)
+        self._cleanups.append(self._recovery.close)
 
-    def _build_store(self, settings: StoreSettings) -> StoreDisk:
-        disk = StoreDisk(self.driver, self.network.workers, settings)
-        self._cleanups.append(disk.close)
-        self.network.on_link_change.append(disk.on_link_change)
-        StoreTransfers(self.network, self.ranks, disk)
-        return disk
+    def _build_monitoring(self) -> None:
+        self._traffic = UplinkTraffic()
+        self._event_file = EventFile(self._claim.state_dir, self.driver.core.me.name)
+        self._event_log = EventLog(self.driver.core, self._event_file)
+        self._reporter = Reporter(self.network, self.ranks, self._event_log, self._snapshot)
+        self._publisher = Publisher(self.network, self._claim.directory, self._snapshot, self._reporter)
+        self._cleanups.append(self._publisher.close)
 
-    def _build_known_hosts(self, state_dir: Path, configured_hosts: list[KnownHost]) -> KnownHostsSync:
-        transport = self.network.transport
-        hosts = KnownHostsSync(
-            KnownHosts(state_dir, _KNOWN_HOSTS_LOCK_TIMEOUT_S), transport, self.driver, configured_hosts
+    def _wire(self) -> None:
+        """Merge the handlers that the components list, and connect their callbacks."""
+        driver, network, ranks = self.driver, self.network, self.ranks
+        core, transport = driver.core, network.transport
+        hosts, guests, path_check = self._hosts, self._guests, self._path_check
+        messages, calls, transfers = self._messages, self._calls, self._transfers
+
+        # From the core
+        driver.network = network
+        driver.ranks = ranks
+        driver.effects = merge_handlers(
+            driver.effects, network.effects, ranks.effects, messages.effects, hosts.effects, transfers.effects
         )
-        self.network.on_up = hosts.on_peer_up
-        self.ranks.on_job_endpoints = hosts.dial_job_endpoints
+        for kind, observer in self._event_log.observers.items():
+            driver.effects[kind] = partial(_observe_then_handle, observer, driver.effects[kind])
+
+        # From local processes
+        ranks.requests = merge_handlers(
+            ranks.requests,
+            self._requests,
+            self._queries.requests,
+            path_check.requests,
+            calls.requests,
+            guests.requests,
+            transfers.requests,
+        )
+        ranks.rank_requests = merge_handlers(ranks.rank_requests, messages.rank_requests)
+        ranks.on_disconnect = [calls.on_disconnect, guests.on_disconnect, transfers.on_disconnect]
+        ranks.on_job_endpoints = hosts.dial_job_endpoints
+        ranks.on_lost = self._event_log.process_lost
+        ranks.on_checkpoint_error = self._event_log.checkpoint_failed
+
+        # From other machines
+        driver.message_handlers = merge_handlers(
+            hosts.message_handlers,
+            path_check.message_handlers,
+            calls.message_handlers,
+            self._reporter.message_handlers,
+        )
+        transport.frames.sink = driver.feed if transport.acks is None else network.feed_with_acks
+        transport.frames.on_chunk = network.receiver.on_chunk
+        transport.frames.on_encoded_chunk = transport.aes_port.deliver = network.receiver.on_encoded_chunk
+        transport.frames.on_mismatch = network.on_version_mismatch
         transport.listener.on_join = hosts.redeem
-        self._names = MachineNames(hosts)
-        hosts.run(self.driver.clock())
-        return hosts
+        transport.listener.on_subscribed = self._publisher.on_subscription
+        transport.relay.on_use = lambda peer: core.peers.on_relay_traffic(PeerId(peer), driver.clock())
+        transport.aes_sender.on_lost = network.on_aes_connection_lost
+        transport.scheduler.uplink_rate = lambda: core.me.uplink or core.measured_uplink
+        network.receiver.on_store_chunk = transfers.on_remote_chunk
+        network.on_up = hosts.on_peer_up
+        network.on_link_change = [path_check.on_link_change, calls.on_link_change, self._disk.on_link_change]
+        self._reporter.on_report = self._publisher.publish_report
 
-    def _build_tunnels(self, hosts: KnownHostsSync) -> Tunnels:
-        tunnels = Tunnels(self._claim, hosts)
+        # From this machine's files
+        hosts.on_change = lambda: self._names.run(driver.clock())
+        self._names.on_rename = self._event_file.rename
+        self._recovery.on_restored = self._use_directory
+        self._recovery.restart = self._restart
+        self._recovery.stop = lambda reason, failed: self.loop.stop(reason, failed=failed)
+
+    def _build_tasks(self, config: PeerConfig, identity: Callable[[], Identity]) -> list[PeriodicTask]:
+        """Return the periodic tasks in the order in which they run, creating those that need no wiring."""
+        transport = self.network.transport
+        addresses = AddressWatcher(self.driver, transport, lambda: self._names.with_current_name(identity()))
+        tunnels = Tunnels(self._claim, self._hosts)
         self._cleanups.insert(0, tunnels.close)  # last, because the transport's final messages need them
-        return tunnels
-
-    def _build_guests(self, ephemeral: bool) -> Guests:
-        guests = Guests(self.network, self.ranks)
-        self._cleanups.append(guests.close)
-        # An ephemeral peer has the variables of the rank that started it, but may outlive that rank's job.
-        if not ephemeral and (request := enrollment_request(environment())) is not None:
-            guests.enroll(None, request)
-        return guests
-
-    def _build_recovery(self) -> DirectoryRecovery:
-        recovery = DirectoryRecovery(self._claim, self.ranks, self.network.transport.sockets)
-        self._cleanups.append(recovery.close)
-        recovery.on_restored = self._use_directory
-        recovery.restart = self._restart
-        recovery.stop = lambda reason, failed: self.loop.stop(reason, failed=failed)
-        return recovery
+        tasks: list[PeriodicTask] = [
+            self._recovery,  # runs first, so that the other tasks find their files
+            self._hosts,
+            tunnels,
+            addresses,
+            self._path_check,
+            self._calls,
+            BlackHoleDetector(self.network),
+            transport.relay,
+            self._names,
+            self._guests,
+            self._disk,
+        ]
+        if config.discover and config.encryption != "off":
+            lan = LanDiscovery(self._hosts, addresses, self.network.workers)
+            self._cleanups.append(lan.close)
+            tasks.append(lan)
+        return [*tasks, self._event_log, self._publisher]
 
     def _use_directory(self, runtime_dir: Path) -> None:
         self._publisher.bind(runtime_dir)
@@ -217,21 +269,6 @@ class Peer:
     def _restart(self, reason: str) -> None:
         self.wants_restart = True
         self.loop.stop(f"restarting because {reason}")
-
-    def _build_monitoring(self, runtime_dir: Path, state_dir: Path) -> list[PeriodicTask]:
-        """Create the event log, reporter and publisher, and return those that are periodic tasks."""
-        self._traffic = UplinkTraffic()
-        self._event_file = EventFile(state_dir, self.driver.core.me.name)
-        self._names.on_rename = self._event_file.rename
-        self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
-        event_log = EventLog(self.driver, self._event_file)
-        self.ranks.requests[WriteEvent] = lambda _, event: self._event_file.write(event.kind, event.text)
-        self.ranks.on_lost = event_log.process_lost
-        self.ranks.on_checkpoint_error = event_log.checkpoint_failed
-        reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
-        self._publisher = publisher = Publisher(self.network, runtime_dir, self._snapshot, reporter)
-        self._cleanups.append(publisher.close)
-        return [event_log, publisher]
 
     def _on_peek(self, conn: RankConnection, message: Peek) -> None:
         core = self.driver.core
@@ -284,6 +321,26 @@ class Peer:
                 cleanup()
             except Exception:
                 log.exception("An error occurred while the peer was shutting down.")
+
+
+def merge_handlers(*tables: Mapping[Any, Handler]) -> dict[type, Handler]:
+    """Merge tables of handlers by type. Raise ``ValueError`` if two have a handler for the same type."""
+    merged: dict[type, Handler] = {}
+    for table in tables:
+        for kind, handler in table.items():
+            if kind in merged:
+                raise ValueError(f"{kind.__name__} has two handlers: {merged[kind]!r} and {handler!r}.")
+            merged[kind] = handler
+    return merged
+
+
+def _observe_then_handle(
+    observer: Callable[[Any], None], handler: Callable[[Any], None], effect: object
+) -> None:
+    try:
+        observer(effect)
+    finally:
+        handler(effect)
 
 
 def _new_credentials(keys: KeyPair) -> Credentials:

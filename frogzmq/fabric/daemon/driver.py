@@ -1,8 +1,8 @@
 """Feeds events to the core and executes the effects that it returns, inline or on worker threads.
 
 The daemon and the simulator use the same driver. It is single-threaded, and its dependencies are injected: a
-clock, workers for slow tasks, the network and this machine's ranks. The network and the ranks register
-handlers for their own effects in ``Driver.effects``, and report events through ``feed``.
+clock, workers for slow tasks, the network and this machine's ranks. ``build.py`` adds the handlers of
+the other components to ``Driver.effects``. Those components report events through ``feed``.
 
 An effect can produce an event immediately, for example if a small reduction runs inline. Such events are
 queued, so the core is never re-entered. A problem with the data of one operation or message (no buffer space,
@@ -18,7 +18,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from frogzmq.base.digests import NO_DIGEST
 from frogzmq.base.types import Descriptor, Digest, GroupId, OpKind, PeerId, Role
@@ -29,7 +29,6 @@ from frogzmq.fabric.daemon.workers import BACKGROUND_PRIORITY, Workers
 from frogzmq.fabric.memory.arena import Arena
 from frogzmq.fabric.wire.blocks import Sparsifier
 from frogzmq.fabric.wire.frames import ChunkHeader
-from frogzmq.fabric.wire.messages.base import Control
 
 if TYPE_CHECKING:  # these need numpy
     from frogzmq.fabric.daemon.reuse.receiving import ReferenceReceiver
@@ -39,6 +38,8 @@ if TYPE_CHECKING:  # these need numpy
     from frogzmq.fabric.memory.op_buffers import DataPlane
 
 log = logging.getLogger("frogzmq.peer")
+
+EffectHandlers: TypeAlias = dict[type, Callable[[Any], None]]  # by the type of the effect
 
 # For each effect type, the exceptions that mean missing data or no buffer space, and not an internal error.
 _DATA_ERRORS: dict[type, tuple[type[Exception], ...]] = {
@@ -112,8 +113,8 @@ class Driver:
         self.arena = arena
         self.ops: dict[tuple[GroupId, int], effects.OpenOp] = {}
         # Handlers for the message types that the daemon processes itself instead of passing them to the core.
-        self.message_handlers: dict[type[Control], Callable[[events.Received], None]] = {}
-        self.effects: dict[type, Callable[[Any], None]] = {  # the handler for each effect type
+        self.message_handlers: dict[type, Callable[[events.Received], None]] = {}
+        self.effects: EffectHandlers = {
             effects.OpenOp: self._open_op,
             effects.ReducePart: self._reduce_part,
             effects.ReducePiece: self._reduce_piece,

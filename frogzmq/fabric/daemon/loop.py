@@ -116,7 +116,6 @@ class Loop:
         sockets = network.transport.sockets
         sockets.drain()
         now = busy_since = clock()
-        core_deadline = core.deadline
         idle = True
         while not self.stop_reason:
             if idle:

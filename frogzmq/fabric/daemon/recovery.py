@@ -38,7 +38,7 @@ class DirectoryRecovery:
     The check also runs before each answer on the *beacon*, the local socket through which processes
     ask this peer for its runtime directory.
 
-    The owner sets the callbacks. ``on_restored`` receives the runtime directory, which may be a new one.
+    ``build.py`` sets the callbacks. ``on_restored`` receives the runtime directory, which may be a new one.
     ``stop`` and ``restart`` receive the reason, and are only called while no job is running.
     """
 

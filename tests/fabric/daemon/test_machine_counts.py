@@ -51,7 +51,6 @@ def recipients(send):
 def network():
     network = MagicMock()
     network.driver.clock = lambda: 0.0
-    network.driver.message_handlers = {}
     return network
 
 
@@ -129,10 +128,9 @@ def test_bounded_number_of_stalled_machines_is_probed_at_once(count, network, mo
 
 @around(path_check.MAX_CONCURRENT_CHECKS)
 def test_path_check_beyond_the_limit_is_answered_without_a_measurement(count, network):
-    ranks, command = Mock(requests={}), Mock()
-    path_check.PathCheck(network, ranks)
+    check, command = path_check.PathCheck(network), Mock()
     for peer in peers(count):
-        ranks.requests[PathCheckRequest](command, PathCheckRequest(peer=peer, size=1))
+        check.requests[PathCheckRequest](command, PathCheckRequest(peer=peer, size=1))
     assert recipients(network.transport.send) == peers(path_check.MAX_CONCURRENT_CHECKS)
     assert command.send_json.call_count == count - path_check.MAX_CONCURRENT_CHECKS
 
@@ -141,12 +139,12 @@ def test_path_check_beyond_the_limit_is_answered_without_a_measurement(count, ne
 def test_probes_from_a_bounded_number_of_machines_are_answered(count, network, monkeypatch):
     monkeypatch.setattr(path_check, "MAX_INBOUND_STREAMS", 3)
     network.driver.core.peers.snapshot.return_value = []
-    path_check.PathCheck(network, Mock(requests={}))
+    check = path_check.PathCheck(network)
     half = Filler(nonce=1, total=8, back=False, echo=False, filler="frog")
     for peer in peers(count):
-        network.driver.message_handlers[Filler](Mock(peer=peer, message=half))
+        check.message_handlers[Filler](Mock(peer=peer, message=half))
     for peer in reversed(peers(count)):
-        network.driver.message_handlers[Filler](Mock(peer=peer, message=half))
+        check.message_handlers[Filler](Mock(peer=peer, message=half))
     assert recipients(network.transport.send) == peers(count)[::-1][:3]
 
 

@@ -101,9 +101,11 @@ def test_failed_refresh_is_answered_and_the_next_one_finds_the_entries(peer):
 
 
 def test_fetch_whose_manifest_is_gone_ends_with_the_reason(peer):
-    ranks, connection = Mock(requests={}), Mock()
-    StoreTransfers(MagicMock(), ranks, peer.disk)
-    ranks.requests[FetchContent](connection, FetchContent(content=DIGEST, sources=[], stall_timeout_s=60.0))
+    ranks, connection = Mock(), Mock()
+    transfers = StoreTransfers(MagicMock(), ranks, peer.disk)
+    transfers.requests[FetchContent](
+        connection, FetchContent(content=DIGEST, sources=[], stall_timeout_s=60.0)
+    )
     peer.finish_task()
     receiver, done = ranks.send_json.call_args.args
     assert (receiver, done.code) == (connection, "ContentNotFound")

@@ -30,8 +30,9 @@ from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.core.connections.contact import address_of
 from frogzmq.fabric.core.peer import PeerCore
 from frogzmq.fabric.core.settings import CoreSettings
+from frogzmq.fabric.daemon.build import merge_handlers
 from frogzmq.fabric.daemon.chunk_receiver import ChunkReceiver, EncodedChunk
-from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.daemon.driver import Driver, EffectHandlers
 from frogzmq.fabric.daemon.workers import Outcome
 from frogzmq.fabric.memory.op_buffers import DataPlane
 from frogzmq.fabric.wire.blocks import Sparsifier, decode_sparse, encode_sparse
@@ -99,8 +100,7 @@ class SimPeer:
         self.driver.gather_cache_bytes = GATHER_CACHE_BYTES
         self.receiver = ChunkReceiver(self.driver)
         cluster = self.cluster
-        messages = self.cluster.messages
-        self.driver.effects |= {
+        network_effects: EffectHandlers = {
             effects.Dial: self._dial,
             effects.Hangup: self._hangup,
             effects.Attach: self._attach,
@@ -112,10 +112,16 @@ class SimPeer:
             events.PeerDown: self._ignore,
             effects.SendToProcess: lambda effect: cluster.on_process_message(self, effect),
         }
-        for effect_type in get_args(RankNotification):
-            self.driver.effects[effect_type] = partial(cluster.on_rank_notification, self)
-        for effect_type in get_args(effects.MessageEffect):
-            self.driver.effects.setdefault(effect_type, partial(messages.on_effect, self))
+        rank_effects = dict.fromkeys(get_args(RankNotification), partial(cluster.on_rank_notification, self))
+        # The driver itself handles the effects that only concern the buffers of messages.
+        message_effects = {
+            kind: partial(cluster.messages.on_effect, self)
+            for kind in get_args(effects.MessageEffect)
+            if kind not in self.driver.effects
+        }
+        self.driver.effects = merge_handlers(
+            self.driver.effects, network_effects, rank_effects, message_effects
+        )
         self.attached: dict[PeerId, str] = {}  # The endpoint in use for each peer.
         self.dialed: dict[str, bool] = {}  # Whether the connection to each dialed endpoint is up.
         self.alive = True

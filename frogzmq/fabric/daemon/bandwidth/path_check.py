@@ -16,7 +16,7 @@ from frogzmq.base.types import PeerId
 from frogzmq.fabric.core.connections.contact import is_loopback
 from frogzmq.fabric.core.connections.sites import PROBE_BYTES
 from frogzmq.fabric.core.events import DistanceMeasured, Received
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.daemon.ranks.server import RankConnection
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.connections import Filler, FillerReceived, PathCheckReply, PathCheckRequest
@@ -71,16 +71,15 @@ class Measurement:
 class PathCheck:
     """Measures the path to a peer for a command or the ``SiteFinder``, and responds to other peers."""
 
-    def __init__(self, network: PeerNetwork, ranks: RankServer) -> None:
-        self.driver = driver = network.driver
+    def __init__(self, network: PeerNetwork) -> None:
+        self.driver = network.driver
         self.transport = network.transport
-        self._site_finder = driver.core.site_finder
-        network.on_link_change.append(self._on_link_change)
+        self._site_finder = self.driver.core.site_finder
         self.deadline = 0.0
         self._measurements: dict[int, Measurement] = {}
         self._streams: dict[tuple[PeerId, int], FillerStream] = {}
-        driver.message_handlers |= {Filler: self._on_filler, FillerReceived: self._on_filler_report}
-        ranks.requests[PathCheckRequest] = self._on_request
+        self.message_handlers = {Filler: self._on_filler, FillerReceived: self._on_filler_report}
+        self.requests = {PathCheckRequest: self._on_request}
 
     def _on_request(self, conn: RankConnection, message: PathCheckRequest) -> None:
         peer = PeerId(message.peer)
@@ -99,7 +98,7 @@ class PathCheck:
             message = Filler(nonce=nonce, total=size, back=is_echo, echo=wants_echo, filler=filler)
             self.transport.send(peer, message, bulk=True)
 
-    def _on_link_change(self, _: object) -> None:
+    def on_link_change(self, _: object) -> None:
         self.deadline = min(self.deadline, self.driver.clock())
 
     def _probe_sites(self, now: float) -> None:

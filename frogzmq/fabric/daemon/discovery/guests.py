@@ -14,7 +14,7 @@ from itertools import count
 
 from frogzmq.fabric.core.connections.authorization import Grantor, Source
 from frogzmq.fabric.daemon.discovery.enrollment import Enrollment
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.keys.keys import is_genuine
 from frogzmq.fabric.wire import limits
@@ -50,8 +50,7 @@ class Guests:
         self._ranks = ranks
         self._admissions: dict[str, _Admission] = {}  # by the request, as JSON
         self._numbers = count()
-        ranks.requests |= {AdmitMachines: self._admit, Enroll: self.enroll}
-        ranks.on_disconnect.append(self._on_disconnect)
+        self.requests: RequestHandlers = {AdmitMachines: self._admit, Enroll: self.enroll}
 
     def _hold(
         self, conn: RankConnection | None, request: AdmitMachines | Enroll, source: Source
@@ -87,7 +86,7 @@ class Guests:
         for conn in filter(None, admission.holders):
             self._ranks.send_json(conn, JobNote(text=limits.clip(text)))
 
-    def _on_disconnect(self, conn: RankConnection) -> None:
+    def on_disconnect(self, conn: RankConnection) -> None:
         for admission in self._admissions.values():
             admission.holders.discard(conn)
             if not admission.holders:

@@ -64,8 +64,8 @@ class KnownHostsSync:
         """Key -> (record, its origin) for received records that are in effect but are not in the file."""
         self._save_at = math.inf
         self._save_backoff_s = POLL_INTERVAL_S
-        driver.message_handlers[HostRecords] = self._on_records
-        driver.effects[SaveKnownHosts] = self._store
+        self.message_handlers = {HostRecords: self._on_records}
+        self.effects = {SaveKnownHosts: self._store}
 
     # ------------------------------------------------------------------ the file
     def run(self, now: float) -> None:

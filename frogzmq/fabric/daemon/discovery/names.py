@@ -30,8 +30,7 @@ class MachineNames:
         self._renamed_at = 0.0
         self._unconfirmed: set[PeerId] = set()  # peers that may still know this machine by its previous name
         self.deadline = 0.0
-        self.on_rename: Callable[[str], None] = lambda name: None
-        known_hosts.on_change = lambda: self.run(self._driver.clock())
+        self.on_rename: Callable[[str], None]
 
     def run(self, now: float) -> None:
         self.deadline = now + POLL_INTERVAL_S

@@ -7,16 +7,15 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 from frogzmq.base.platform import files
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.core.connections.contact import AMPLE_BPS, State
-from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.core.peer import PeerCore
+from frogzmq.fabric.daemon.driver import EffectHandlers
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatReceived, TeamPhase
 from frogzmq.fabric.wire.reports import LogEntry, printable
@@ -29,20 +28,20 @@ MAX_SUBJECTS = 4096  # maximum number of subjects (machines, groups, processes) 
 class EventLog:
     """Writes notable events to the event log.
 
-    It wraps the driver's handlers for a few infrequent effects, and polls the links as a ``PeriodicTask``.
-    Each entry has a kind, which is displayed before its text, as in "began: group ...". The kind ``line``
-    (meaning a network link) reports that a link has recovered, or that the uplink was measured for the first
-    time or has become faster.
+    Its ``observers`` see a few infrequent effects before their handlers do. It also polls the links as a
+    ``PeriodicTask``. Each entry has a kind, which is displayed before its text, as in "began: group ...".
+    The kind ``line`` (meaning a network link) reports that a link has recovered, or that the uplink was
+    measured for the first time or has become faster.
     """
 
-    def __init__(self, driver: Driver, file: EventFile) -> None:
+    def __init__(self, core: PeerCore, file: EventFile) -> None:
         self.deadline = math.inf
-        self._core = driver.core
+        self._core = core
         self.file = file
         self._last_event: dict[Hashable, tuple[str, str]] = {}  # subject -> (kind, text) of its last event
         self._slow: set[str] = set()
         self._logged_rate = 0.0
-        observers: dict[type, Callable[[Any], None]] = {
+        self.observers: EffectHandlers = {
             events.PeerUp: self._on_peer_up,
             events.PeerDown: self._on_peer_down,
             effects.Fail: self._on_group_failed,
@@ -53,8 +52,6 @@ class EventLog:
             effects.Fault: self._on_internal_error,
             effects.Warn: lambda effect: self.file.write("warning", effect.text),
         }
-        for kind, observer in observers.items():
-            driver.effects[kind] = partial(_observe_then_handle, observer, driver.effects[kind])
 
     def _write_if_changed(self, subject: Hashable, kind: str, text: str) -> None:
         """Write an event, unless the previous event about ``subject`` had the same kind."""
@@ -163,15 +160,6 @@ class EventLog:
             write(
                 "slow" if rate < old_rate else "line", f"upload bandwidth {change} {rate / 1e6:,.1f} Mbit/s"
             )
-
-
-def _observe_then_handle(
-    observer: Callable[[Any], None], handler: Callable[[Any], None], effect: object
-) -> None:
-    try:
-        observer(effect)
-    finally:
-        handler(effect)
 
 
 # ----------------------------------------------------------------------------------------------------

@@ -66,7 +66,6 @@ class Publisher:
         reporter: Reporter,
     ) -> None:
         self._reporter = reporter
-        reporter.on_report = self._publish_report
         self.deadline = math.inf
         self._driver = network.driver
         self._transport = network.transport
@@ -85,7 +84,6 @@ class Publisher:
         self._access: TcpAccess | None = None
         self.bind(directory)
         self._transport.sockets.watch(self._local, self._drain)
-        self._transport.listener.on_subscribed = self._on_subscription
 
     def bind(self, directory: Path) -> None:
         """Accept subscribers in ``directory``. Subscribers that are already connected stay connected."""
@@ -123,10 +121,10 @@ class Publisher:
     def _drain(self) -> bool:
         while readable(self._local):
             message = self._local.recv(zmq.NOBLOCK)
-            self._on_subscription(message[1:], 1 if message[:1] == b"\1" else -1)
+            self.on_subscription(message[1:], 1 if message[:1] == b"\1" else -1)
         return False
 
-    def _on_subscription(self, prefix: bytes, change: int) -> None:
+    def on_subscription(self, prefix: bytes, change: int) -> None:
         """Handle a subscription (``change`` is 1) or its end (-1). The full state is then published again."""
         from frogzmq.fabric.wire.published import TOPICS
 
@@ -183,7 +181,7 @@ class Publisher:
             if socket is not None:
                 self._transport.sockets.publish(socket, topic.encode(), body)
 
-    def _publish_report(self, peer: str, name: str, update: MachineUpdate) -> None:
+    def publish_report(self, peer: str, name: str, update: MachineUpdate) -> None:
         for entry in update.events:
             self._send("event", entry.at, entry.model_dump() | {"peer": peer, "machine": name})
         source = {"peer": peer, "name": name, "local": peer == self._driver.core.id}

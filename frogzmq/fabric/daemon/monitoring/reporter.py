@@ -51,7 +51,7 @@ class Reporter:
         self._load = ComputeLoad()
         self._cached_report: MachineReport
         self._cached_at = -math.inf
-        self._driver.message_handlers |= {ReportRequest: self._on_request, ReportReply: self._on_answer}
+        self.message_handlers = {ReportRequest: self._on_request, ReportReply: self._on_answer}
 
     def request_reports(self, now: float, *, curves: bool) -> None:
         """Poll all machines. With ``curves``, their answers include the history of the training metrics."""
@@ -129,7 +129,7 @@ class Reporter:
         state = self._read_state()
         me = self._core.me
         uplink = me.uplink or (self._core.measured_uplink if self._core.measured_uplink < AMPLE_BPS else 0.0)
-        processes = self._processes(state, now)
+        processes = self._processes(state)
         listed = list(processes.values())[:MAX_PROCESSES]
         for pid, run in self._runs().items():
             if pid in processes:
@@ -153,7 +153,7 @@ class Reporter:
         indices = self._core.site_finder.neighbors(machines)
         return None if indices is None else [machines[index].peer for index in indices]
 
-    def _processes(self, state: Row, now: float) -> dict[int, Row]:
+    def _processes(self, state: Row) -> dict[int, Row]:
         """Return the local processes by pid.
 
         A process belongs to the job of its first group. An unnamed job is labeled with that group's id.

@@ -10,7 +10,7 @@ from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core import events
 from frogzmq.fabric.core.calls import CallEffect, CallRouter, OpenLink, ToPeer
 from frogzmq.fabric.core.effects import Effect
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RequestHandlers
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.wire.messages.calls import CallReply, CallRequest, FinishCall, Serve, StartCall
 
@@ -30,17 +30,15 @@ _LAZY_MODULES = (
 class CallServer:
     """A ``PeriodicTask`` that carries out the router's effects."""
 
-    def __init__(self, network: PeerNetwork, ranks: RankServer) -> None:
+    def __init__(self, network: PeerNetwork) -> None:
         self.deadline = math.inf
         self._network = network
         self._driver = network.driver
         self._core = network.core
         self._router = CallRouter(self._core.id, self._core.me.instance, self)
         self._conns: dict[ConnId, RankConnection] = {}
-        ranks.requests |= dict.fromkeys((Serve, StartCall, FinishCall), self._on_local)
-        ranks.on_disconnect.append(self._on_disconnect)
-        self._driver.message_handlers |= dict.fromkeys((CallRequest, CallReply), self._on_message)
-        network.on_link_change.append(self._on_link_change)
+        self.requests: RequestHandlers = dict.fromkeys((Serve, StartCall, FinishCall), self._on_local)
+        self.message_handlers = dict.fromkeys((CallRequest, CallReply), self._on_message)
 
     def is_up(self, peer: PeerId) -> bool:
         return self._core.peers.is_up(peer)
@@ -66,7 +64,7 @@ class CallServer:
         else:
             self._apply(lambda now, out: self._router.finish(conn.id, message, now, out))
 
-    def _on_disconnect(self, conn: RankConnection) -> None:
+    def on_disconnect(self, conn: RankConnection) -> None:
         if self._conns.pop(conn.id, None) is not None:
             self._apply(lambda now, out: self._router.on_disconnected(conn.id, now, out))
 
@@ -79,7 +77,7 @@ class CallServer:
         elif isinstance(message, CallReply):
             self._apply(lambda now, out: self._router.on_reply(event.peer, message, out))
 
-    def _on_link_change(self, event: events.PeerUp | events.PeerDown) -> None:
+    def on_link_change(self, event: events.PeerUp | events.PeerDown) -> None:
         if isinstance(event, events.PeerUp):
             self._apply(lambda now, out: self._router.on_peer_up(event.peer, now, out))
         else:

@@ -7,12 +7,14 @@ means that it cannot be reused. This is unrelated to CUDA's pinned memory.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from frogzmq.base.types import dtype_of
 from frogzmq.errors import WireError
 from frogzmq.fabric.core import effects, events
-from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.daemon.driver import Driver, EffectHandlers
 from frogzmq.fabric.daemon.ranks.server import GroupMembership, RankServer
 from frogzmq.fabric.memory.allocator import Extent
 from frogzmq.fabric.wire import limits, local
@@ -43,7 +45,7 @@ class _SentMessage:
 
 
 class MessageServer:
-    """Registers the send and recv handlers with the rank server and the driver."""
+    """Serves the local ranks' calls of send and recv."""
 
     def __init__(self, driver: Driver, ranks: RankServer) -> None:
         self.driver = driver
@@ -51,7 +53,7 @@ class MessageServer:
         self.ranks = ranks
         self._sent: dict[events.MessageKey, _SentMessage] = {}
         feed = driver.feed
-        ranks.rank_requests |= {
+        self.rank_requests: dict[type, Callable[[GroupMembership, Any], None]] = {
             SendMessage: self._on_send,
             MessageBytes: self._on_payload,
             ReceiveMessage: self._on_receive,
@@ -60,7 +62,7 @@ class MessageServer:
                 events.MessagesRead(rank.gid, rank.rank, request.n)
             ),
         }
-        driver.effects |= {
+        self.effects: EffectHandlers = {
             effects.RequestPayload: self._request_payload,
             effects.DeliverMessage: self._deliver,
             effects.CloseMessage: self._close,

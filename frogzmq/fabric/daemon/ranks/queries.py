@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from frogzmq.base.types import GroupId
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.groups import GroupAnswer, GroupQuery
 from frogzmq.fabric.wire.messages.jobs import ParticipantState, RoundAnswer, RoundQuery
@@ -11,12 +11,12 @@ from frogzmq.fabric.wire.messages.session import ProcessAnswer, ProcessQuery
 
 
 class QueryServer:
-    """Registers the query handlers with the rank server. Queries never change any state."""
+    """Answers queries about groups, processes and rounds. Queries never change any state."""
 
     def __init__(self, ranks: RankServer) -> None:
         self._ranks = ranks
         self._core = ranks.core
-        ranks.requests |= {
+        self.requests: RequestHandlers = {
             GroupQuery: self._group,
             ProcessQuery: self._process,
             RoundQuery: self._round,

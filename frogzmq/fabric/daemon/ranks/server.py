@@ -24,7 +24,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from frogzmq.base.digests import digest_chunk
 from frogzmq.base.files import DISK_FULL_ERRNOS
@@ -33,7 +33,7 @@ from frogzmq.base.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, un
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.core.jobs.heartbeats import HeartbeatQueue
-from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.daemon.driver import Driver, EffectHandlers
 from frogzmq.fabric.daemon.ranks.intranode import SharedBuffers
 from frogzmq.fabric.daemon.ranks.progress import RunProgress
 from frogzmq.fabric.memory.allocator import Extent
@@ -233,6 +233,9 @@ class RankConnection:
             self.outbox.clear()
 
 
+RequestHandlers: TypeAlias = dict[type, Callable[[RankConnection, Any], None]]  # by the type of the request
+
+
 class EarlyExitTracker:
     """Detects members of a forming group that will never join because their process has exited.
 
@@ -292,6 +295,8 @@ def _decode_supported(encoded: bytes) -> Descriptor:
 class RankServer:
     """Accepts and serves the connections of all local processes.
 
+    ``build.py`` sets the callbacks, and adds other components' handlers to the two tables of requests.
+
     Raises:
         ConfigError: The socket cannot be created.
     """
@@ -302,14 +307,13 @@ class RankServer:
         self.driver = driver
         self.core = driver.core
         self.stats = driver.core.stats
-        self.path = path
         self.arena = arena
         self.ephemeral = ephemeral  # whether the peer exits after its last rank has disconnected
         self.buffers = SharedBuffers(driver, arena)
         # Called with the endpoints at which a process expects other machines of its job.
         self.on_job_endpoints: Callable[[list[str]], None]
-        self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # called when a rank has died
-        self.on_checkpoint_error: Callable[[int, str], None] = lambda pid, text: None
+        self.on_lost: Callable[[int, str], None]  # called when a rank has died
+        self.on_checkpoint_error: Callable[[int, str], None]
         self.on_disconnect: list[Callable[[RankConnection], None]] = []
         self.conns: dict[int, RankConnection] = {}  # by socket file descriptor
         self._conns_by_pidfd: dict[int, RankConnection] = {}
@@ -332,8 +336,7 @@ class RankServer:
         self._poller = poller
         self.failure = ""  # the error that is stopping the peer, if any
         self._bind(path)
-        # Handlers by request type. Other components add their own.
-        self.requests: dict[type, Callable[[RankConnection, Any], None]] = {
+        self.requests: RequestHandlers = {
             LocalHello: self._on_hello,
             KeepRunning: self._on_keep_running,
             LocalJoin: self._on_join,
@@ -358,7 +361,7 @@ class RankServer:
             Explain: self._on_explain,
             Leave: lambda rank, request: self._leave_group(rank, request.clean, request.reason),
         }
-        driver.effects |= {
+        self.effects: EffectHandlers = {
             effects.NotifyJoined: self._notify_joined,
             effects.NotifySites: self._notify_sites,
             effects.SendNotice: self._send_note,

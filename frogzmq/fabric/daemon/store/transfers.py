@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, cast
+from typing import cast
 
 from frogzmq.base.digests import matches
 from frogzmq.base.types import DTYPES, ConnId, Digest, GroupId, PeerId, Role
 from frogzmq.errors import FrogError, WireError
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.daemon.bandwidth.scheduler import BACKGROUND_SEQ
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.fabric.daemon.driver import EffectHandlers
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
 from frogzmq.fabric.daemon.store.disk import StoreDisk
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.daemon.workers import STORE_PRIORITY
@@ -58,7 +58,7 @@ def _group_id(peer: PeerId, digest: str) -> GroupId:
 
 
 class StoreTransfers:
-    """Registers the store's handlers with the rank server and the driver."""
+    """Moves the store's chunks between the disk, local processes and other machines."""
 
     def __init__(self, network: PeerNetwork, ranks: RankServer, disk: StoreDisk) -> None:
         self._network = network
@@ -69,9 +69,7 @@ class StoreTransfers:
         self._transfers: dict[ConnId, _Transfer] = {}
         self._serials = count(1)
         self._unverified = 0
-        network.receiver.on_store_chunk = self._on_remote_chunk
-        ranks.on_disconnect.append(self._on_disconnect)
-        requests: dict[type, Callable[[RankConnection, Any], None]] = {
+        self.requests: RequestHandlers = {
             RefreshStore: lambda conn, _: disk.refresh(lambda: ranks.send_json(conn, StoreRefreshed())),
             CatalogRequest: lambda conn, _: disk.refresh(partial(self._send_catalog, conn)),
             FetchContent: self._on_fetch_content,
@@ -80,8 +78,7 @@ class StoreTransfers:
             OfferChunks: self._on_offer,
             OfferedFragment: self._on_fragment,
         }
-        ranks.requests |= requests
-        driver.effects |= {
+        self.effects: EffectHandlers = {
             effects.ReadStoreChunk: self._read,
             effects.SendStoreChunk: self._send,
             effects.DropStoreChunks: self._drop,
@@ -98,7 +95,7 @@ class StoreTransfers:
         transfer = self._transfers[conn.id] = _Transfer(conn)
         return transfer
 
-    def _on_disconnect(self, conn: RankConnection) -> None:
+    def on_disconnect(self, conn: RankConnection) -> None:
         if self._transfers.pop(conn.id, None) is not None:
             self._driver.feed(events.TransferClosed(conn.id))
 
@@ -226,7 +223,7 @@ class StoreTransfers:
             for peer, cost in self._network.drop_chunks(_group_id(effect.peer, digest), None):
                 self._driver.execute(self._core.refund_credit(peer, cost))
 
-    def _on_remote_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
+    def on_remote_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         self._core.peers.on_traffic(peer, self._driver.clock(), header.size)
         self._verify(peer, header.digest.hex(), payload, sender_is_training=bool(header.part))
 

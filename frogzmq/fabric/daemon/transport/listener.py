@@ -311,10 +311,8 @@ class Listener:
         self._settings = settings
         self._frames = frames
         self.allow_list = AllowList(sockets, credentials)
-        self.on_join: Callable[[str, Identity], Message] = lambda key, who: Refuse(
-            code="ConfigError", text="this peer does not accept join requests"
-        )
-        """Called with an invite token's key and the identity of the joining machine. Returns the reply."""
+        # Called with an invite token's key and the identity of the joining machine. Returns the reply.
+        self.on_join: Callable[[str, Identity], Message]
         # Called with the topic prefix, and 1 for a subscription or -1 for an unsubscription.
         self.on_subscribed: Callable[[bytes, int], None] = lambda prefix, change: None
         # (router prefix, peer, instance) of each client whose ``Hello`` has been accepted.

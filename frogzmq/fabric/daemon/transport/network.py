@@ -21,7 +21,7 @@ from frogzmq.fabric.daemon.bandwidth.compression import (
 )
 from frogzmq.fabric.daemon.bandwidth.measurement import MIN_PROGRESS_BYTES, SATURATED_DELAY_S
 from frogzmq.fabric.daemon.chunk_receiver import ChunkReceiver
-from frogzmq.fabric.daemon.driver import Driver
+from frogzmq.fabric.daemon.driver import Driver, EffectHandlers
 from frogzmq.fabric.daemon.transport.chunk_sender import ChunkSender
 from frogzmq.fabric.daemon.transport.transport import Transport
 from frogzmq.fabric.daemon.workers import WorkerThreads
@@ -43,10 +43,7 @@ def _read_cpu_clocks() -> CpuClocks:
 
 
 class PeerNetwork:
-    """The daemon's ``DriverNetwork``: the transport, the paths of chunks, and uplink measurement.
-
-    ``on_up`` is called with the identity and the endpoint of each peer to which a link comes up.
-    """
+    """The daemon's ``DriverNetwork``: the transport, the paths of chunks, and uplink measurement."""
 
     def __init__(self, driver: Driver, transport: Transport, workers: WorkerThreads) -> None:
         self.driver = driver
@@ -57,7 +54,7 @@ class PeerNetwork:
         self.sender = ChunkSender(driver, transport, self._should_compress)
         self.receiver = ChunkReceiver(driver)
         self.fast_link = FastLinkPolicy(usable_cpu_count())
-        self.on_up: Callable[[Identity, str], None] = lambda identity, endpoint: None
+        self.on_up: Callable[[Identity, str], None]  # called with the peer and the endpoint of a new link
         self.on_link_change: list[Callable[[events.PeerUp | events.PeerDown], None]] = []
         self.rejected = transport.frames.rejected
         # Address -> total bytes that it had acknowledged when progress was last reported to the core.
@@ -65,7 +62,7 @@ class PeerNetwork:
         # Peer -> (its link, bytes sent on that link that have been reported to the core).
         self._reported_sent_bytes: dict[str, tuple[object, int]] = {}
         self._fast_until: dict[str, float] = {}  # by address
-        driver.effects |= {
+        self.effects: EffectHandlers = {
             effects.Send: lambda effect: transport.send(effect.peer, effect.message),
             effects.SendOnLink: lambda effect: transport.send_link(effect.endpoint, effect.message),
             effects.Publish: lambda effect: transport.publish(effect.message, effect.peers),
@@ -78,23 +75,13 @@ class PeerNetwork:
             events.PeerUp: self._on_peer_up,
             events.PeerDown: self._on_peer_down,
         }
-        transport.frames.sink = driver.feed if transport.acks is None else self._feed_with_acks
-        transport.frames.on_chunk = self.receiver.on_chunk
-        transport.frames.on_encoded_chunk = transport.aes_port.deliver = self.receiver.on_encoded_chunk
-        transport.frames.on_mismatch = self._on_version_mismatch
-        transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.measured_uplink
-        transport.relay.on_use = lambda peer: self.core.peers.on_relay_traffic(PeerId(peer), driver.clock())
-        # Deferred to the event loop, because the failure may be detected in the middle of sending chunks.
-        transport.aes_sender.on_lost = lambda peer: workers.post_result(
-            (self._on_aes_connection_lost, peer), None
-        )
 
     # --------------------------------------------------------------------- links
     def name_of(self, peer: PeerId) -> str:
         identity = self.core.peers.identity_of(peer)
         return f"{identity.name} ({peer})" if identity is not None else str(peer)
 
-    def _feed_with_acks(self, event: events.Event) -> None:
+    def feed_with_acks(self, event: events.Event) -> None:
         if self.transport.acks and isinstance(event, LinkReceived) and isinstance(event.message, Pong):
             self.transport.acks.on_pong(event.message)
         self.driver.feed(event)
@@ -122,11 +109,15 @@ class PeerNetwork:
         for listener in self.on_link_change:
             listener(effect)
 
-    def _on_aes_connection_lost(self, peer: str, _: None) -> None:
+    def on_aes_connection_lost(self, peer: str) -> None:
         """Notify the core that the connection to the peer's AES port broke, so chunks may have been lost."""
+        # Deferred to the event loop, because the failure may be detected in the middle of sending chunks.
+        self.workers.post_result((self._report_lost_chunks, peer), None)
+
+    def _report_lost_chunks(self, peer: str, _: None) -> None:
         self.driver.execute(self.core.on_chunk_connection_lost(PeerId(peer)))
 
-    def _on_version_mismatch(self, source: str, remote_version: int) -> None:
+    def on_version_mismatch(self, source: str, remote_version: int) -> None:
         log.warning(
             "The peer at %s speaks protocol version %d, but this peer speaks version %d. Install the same "
             "frogzmq release on both machines.",

@@ -40,6 +40,8 @@ class KeyedPeer(SimPeer):
         allow_list = SimpleNamespace(log_rejections=lambda: None)
         transport = SimpleNamespace(allow_list=allow_list, is_authenticated=lambda route: True)
         self.hosts = KnownHostsSync(self.file, transport, self.driver)
+        self.driver.effects |= self.hosts.effects
+        self.driver.message_handlers |= self.hosts.message_handlers
         self.reload()
         # The same job runs everywhere, so that its records name machines that are not authorized.
         sizes = {"num_ranks": 1, "node_rank": -1, "min_size": 1, "max_size": 1}

@@ -135,6 +135,7 @@ class PublisherHarness:
             self.read_state,
             SimpleNamespace(request_reports=lambda now, curves: None, last_event_at={}),
         )
+        transport.listener.on_subscribed = self.publisher.on_subscription
         self.directory = directory
 
     def read_state(self) -> dict[str, Any]:
