@@ -16,11 +16,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import Protocol, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
 from frogzmq.base.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId
+from frogzmq.fabric.client.handles import OpHandle
 from frogzmq.fabric.core.plan import COMBINING_KINDS, LocalPlan, Machine, Plan, make_plan
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.memory import shared_buffer
@@ -58,20 +59,6 @@ _MAX_CACHED_DESCRIPTORS = 4096
 _ALIGN = 64
 _EMPTY = np.empty(0, np.uint8)
 Rows: TypeAlias = tuple[tuple[int, int], ...]  # pairs of (offset of the rank's row in the buffer, rank)
-
-
-class HeldOp(Protocol):
-    """The part of ``OpHandle`` that the fast path uses. The attributes are documented there."""
-
-    descriptor: Descriptor
-    seq: int
-    src: Bytes | None
-    sinks: Sequence[Bytes]
-    held: float
-    committed: bool
-    done: bool
-
-    def put(self, data: Bytes) -> None: ...
 
 
 class WaitBudget:
@@ -382,7 +369,7 @@ class IntranodeOps:
         self._others = tuple((other * ROW_WORDS, other) for other in self._ranks if other != rank)
         self._op_infos: dict[bytes, _OpInfo] = {}
         self._chunks_by_first_slots: dict[tuple[int, ...], list[list[Bytes]]] = {}
-        self._last_op: HeldOp | None = None
+        self._last_op: OpHandle | None = None
         self._page = self._slot = 0  # the page and the chunk slot that this rank uses next
         self._budget = WaitBudget()
         self.awaited_rank = -1  # -1 while this rank is not waiting for another
@@ -446,7 +433,7 @@ class IntranodeOps:
         self._op_infos[descriptor.encoded] = info
         return info
 
-    def try_run(self, op: HeldOp) -> bool:
+    def try_run(self, op: OpHandle) -> bool:
         """Run ``op`` and fill its output buffers. Return False if nothing was done and it must be posted."""
         info = self._op_infos.get(op.descriptor.encoded) or self._build_op_info(op.descriptor)
         if info.plan is None or (self._last_op is not None and not self._last_op.done):
@@ -497,7 +484,7 @@ class IntranodeOps:
                 self._notify_peer(seq)
                 return
 
-    def _exchange(self, op: HeldOp, info: _OpInfo) -> list[Bytes] | None:
+    def _exchange(self, op: OpHandle, info: _OpInfo) -> list[Bytes] | None:
         """Publish this rank's input and return the inputs of all ranks, or None if one is unavailable."""
         words = self._buffer.words
         input_sizes = info.input_sizes
@@ -527,7 +514,7 @@ class IntranodeOps:
         return inputs
 
     def _collect_inputs(
-        self, op: HeldOp, info: _OpInfo, others: Rows, deadline: float, inputs: list[Bytes]
+        self, op: OpHandle, info: _OpInfo, others: Rows, deadline: float, inputs: list[Bytes]
     ) -> bool:
         """Fill ``inputs`` with the inputs that the ranks in ``others`` publish for ``op``.
 
@@ -542,7 +529,7 @@ class IntranodeOps:
             inputs[other] = pages[other][page][: info.input_sizes[other]]
         return True
 
-    def _wait_for_page(self, op: HeldOp, row: int, other: int, deadline: float) -> int:
+    def _wait_for_page(self, op: OpHandle, row: int, other: int, deadline: float) -> int:
         """Wait until rank ``other`` has published its input for ``op``, and return the page that holds it.
 
         Return -1 if that rank has posted the op to the peer or is late, or if the op has failed.
@@ -573,7 +560,7 @@ class IntranodeOps:
         finally:  # also reset on Ctrl-C
             self.awaited_rank = -1
 
-    def _run_chunked(self, op: HeldOp, info: _OpInfo, algorithm: Algorithm) -> bool:
+    def _run_chunked(self, op: OpHandle, info: _OpInfo, algorithm: Algorithm) -> bool:
         """Run a chunked op.
 
         Return False if the op must be posted to the peer. Return True if it completed, or failed midway.
@@ -596,7 +583,7 @@ class IntranodeOps:
         with np.errstate(all="ignore"):  # infinities and NaNs are valid results
             return self._run_pipeline(op, algorithm, src, outputs)
 
-    def _run_pipeline(self, op: HeldOp, algorithm: Algorithm, src: Bytes, outputs: Sequence[Bytes]) -> bool:
+    def _run_pipeline(self, op: OpHandle, algorithm: Algorithm, src: Bytes, outputs: Sequence[Bytes]) -> bool:
         """Write, reduce and read all chunks of an op. The return value is that of ``_run_chunked``."""
         buffer = self._buffer
         words = self._buffer.words
@@ -642,7 +629,7 @@ class IntranodeOps:
             self._chunks_by_first_slots[first_slots] = chunks
         return chunks
 
-    def _wait_for_step(self, op: HeldOp, base: int, step: int) -> bool:
+    def _wait_for_step(self, op: OpHandle, base: int, step: int) -> bool:
         """Wait until all other ranks have done ``step`` chunks.
 
         Return False if one of them has posted the op to the peer, or if the op has failed.
