@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -35,6 +36,7 @@ pytestmark = [
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 LARGE = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (2 << 20,))
+BROADCAST = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
 DESCRIPTORS = [
     SUM,
     BARRIER,
@@ -64,7 +66,7 @@ DESCRIPTORS = [
         OpKind.ALL_TO_ALL, ReduceOp.NONE, "int32", (270_036,), splits=(0, 1, 2, 3, 4, 90_000, 6, 180_013, 7)
     ),
     # Rooted operations, in which some ranks need not wait for the others:
-    Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1),
+    BROADCAST,
     Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (700_001,), 0),
     Descriptor(OpKind.REDUCE, ReduceOp.AVG, "float32", (5,), 2),
     Descriptor(OpKind.REDUCE, ReduceOp.AVG, "int32", (5,), 2),
@@ -355,6 +357,80 @@ def test_random_mix_of_late_and_asynchronous_ranks_gives_correct_results(fleet: 
     )
     assert mixed == posted
     again.close()
+
+
+@pytest.fixture
+def patient_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep ranks from giving up on the fast path, so that a rank that waits there in vain hangs the test."""
+    monkeypatch.setattr(intranode, "FALLBACK_TIMEOUT_S", HOUR_S)
+    monkeypatch.setattr(intranode.WaitBudget, "available_s", lambda self, now: HOUR_S)
+
+
+def count_fast_path_ops(peer: PeerProcess) -> int:
+    (group,) = peer.peek()["groups"]
+    return group["ops_direct"]
+
+
+@pytest.mark.usefixtures("patient_ranks")
+@pytest.mark.parametrize("asynchronous_rank", range(3))
+@pytest.mark.parametrize("calls_first", [True, False])
+def test_ranks_can_mix_blocking_and_asynchronous_calls(
+    fleet: Fleet, asynchronous_rank: int, calls_first: bool
+) -> None:
+    """The asynchronous rank calls before or after the others, and waits only once they have finished."""
+    peer = fleet.start()
+    ranks = Ranks(peer, 3)
+    blocking_ranks = [rank for rank in range(3) if rank != asynchronous_rank]
+
+    def has_published(rank: int, seq: int) -> bool:
+        words = ranks.groups[rank].intranode._buffer.words
+        first_page = rank * shared_buffer.ROW_WORDS + shared_buffer.PAGES
+        return seq in (words[first_page], words[first_page + 2])
+
+    def call_asynchronously(descriptor: Descriptor, seq: int) -> Callable[[], bytes]:
+        if not calls_first:
+            wait_until(lambda: all(has_published(rank, seq) for rank in blocking_ranks))
+        return ranks.post(asynchronous_rank, descriptor, 0)
+
+    def run(descriptor: Descriptor, seq: int, rank: int) -> bytes | Callable[[], bytes]:
+        if rank == asynchronous_rank:
+            return call_asynchronously(descriptor, seq)
+        if calls_first:
+            wait_until(lambda: ranks.groups[asynchronous_rank].seq == seq)
+        return ranks.call(rank, descriptor, 0)
+
+    for descriptor in DESCRIPTORS:
+        mixed = ranks.each(partial(run, descriptor, ranks.groups[0].seq + 1))
+        mixed[asynchronous_rank] = mixed[asynchronous_rank]()
+        blocking = ranks.each(partial(ranks.call, descriptor=descriptor, seed=0))
+        assert mixed == blocking, descriptor.describe()
+    assert count_fast_path_ops(peer) == len(DESCRIPTORS)  # Every blocking round is back on the fast path.
+    ranks.close()
+
+
+@pytest.mark.usefixtures("patient_ranks")
+@pytest.mark.parametrize("descriptor", [SUM, BARRIER, LARGE, BROADCAST], ids=Descriptor.describe)
+@pytest.mark.parametrize("ranks_that_wait_first", [(), (0,), (1, 2)], ids=str)
+def test_blocking_call_can_follow_pending_asynchronous_ops(
+    fleet: Fleet, descriptor: Descriptor, ranks_that_wait_first: tuple[int, ...]
+) -> None:
+    """A rank that has waited for the earlier operations tries the fast path, and the others do not."""
+    ranks = Ranks(fleet.start(), 3)
+    earlier = [LARGE, SUM, BROADCAST]
+
+    def run(rank: int) -> list[bytes]:
+        outcomes = [ranks.post(rank, op, seed) for seed, op in enumerate(earlier)]
+        if rank in ranks_that_wait_first:
+            for outcome in outcomes:
+                outcome()
+        last = ranks.call(rank, descriptor, len(earlier))
+        return [*(outcome() for outcome in outcomes), last]
+
+    def run_blocking(rank: int) -> list[bytes]:
+        return [ranks.call(rank, op, seed) for seed, op in enumerate([*earlier, descriptor])]
+
+    assert ranks.each(run) == ranks.each(run_blocking)
+    ranks.close()
 
 
 def test_several_async_ops_that_are_awaited_together_bypass_the_peer(fleet: Fleet) -> None:
