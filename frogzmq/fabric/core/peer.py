@@ -568,19 +568,6 @@ class PeerCore:
             "counters": counters,
         }
 
-    def check_invariants(self) -> None:
-        """Assert the core's invariants. The simulator and tests call this after every event."""
-        for group in self.groups.values():
-            assert group.watermark not in group.completed_out_of_order
-            for seq, op in group.ops.items():
-                assert op.seq == seq
-                if op.plan is not None:
-                    assert op.pieces_left >= 0
-                    assert op.local_chunks_left >= 0
-                    assert op.complete == (
-                        op.pieces_left == op.local_chunks_left == len(op.hashes.unverified) == 0
-                    )
-
 
 def group_of(context: object) -> GroupId | None:
     """Return the id of the group that an event, effect, message or chunk belongs to, if any.

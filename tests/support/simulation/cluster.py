@@ -20,6 +20,7 @@ from typing import Any, get_args
 
 import numpy as np
 from blake3 import blake3
+from support.simulation.invariants import check_core
 from support.simulation.network import LinkModel, SimNetwork
 from support.simulation.world import World
 
@@ -179,7 +180,7 @@ class SimPeer:
         if self._internal_error is not None:
             raise self._internal_error
         if self.cluster.checks:
-            self.core.check_invariants()
+            check_core(self.core)
         deadline = self.core.deadline
         if deadline < self._wake_at:
             self._wake_at = deadline

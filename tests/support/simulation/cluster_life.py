@@ -18,6 +18,7 @@ from functools import partial
 from itertools import combinations
 
 from support.simulation.cluster import Cluster, SimPeer
+from support.simulation.invariants import check_table
 from support.simulation.network import LinkModel
 
 from frogzmq.base.types import ConnId
@@ -371,7 +372,7 @@ class ClusterLife:
             assert len(peer.core.membership.swim.runtime._timers) < 100
             assert len(peer.core.peers._timers) < 100
             peer.core.membership.swim.check()
-            peer.core.peers.check()
+            check_table(peer.core.peers)
 
     def _pass_night(self, duration_s: float, nights: str) -> None:
         if nights == "on":

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
+from support.simulation.invariants import check_table
+
 from frogzmq.base.types import PeerId
 from frogzmq.fabric.core.connections.contact import address_of
 from frogzmq.fabric.core.connections.table import PeerTable
@@ -76,7 +78,7 @@ class Node:
                     self.notices.append(effect)
                 case _:
                     pass
-        self.table.check()
+        check_table(self.table)
 
     def event(self, event: Event) -> None:
         if self.paused:

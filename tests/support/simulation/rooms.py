@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from support.simulation.cluster import Cluster, SimPeer
+from support.simulation.invariants import check_table
 from support.simulation.network import LinkModel
 
 from frogzmq.base.types import PeerId
@@ -204,7 +205,7 @@ class Room(Cluster):
             assert machine.shown_as_up(directory) == {other.name for other in others}, machine.name
             assert machine.live_count == len(self.machines), machine.name
             assert not [other.name for other in others if not machine.has_working_link(other)], machine.name
-            machine.core.peers.check()
+            check_table(machine.core.peers)
             machine.core.membership.swim.check()
         for laptop in self.laptops:
             for workstation in self.workstations:

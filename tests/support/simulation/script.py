@@ -43,6 +43,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from support.simulation.invariants import check_core, check_table
+
 from frogzmq.base.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of
@@ -150,8 +152,8 @@ class Script:
                 self.suspended[machine.name].append(event)
             elif machine.alive:
                 new_effects = machine.core.handle(event, self.now)
-                machine.core.check_invariants()
-                machine.core.peers.check()
+                check_core(machine.core)
+                check_table(machine.core.peers)
                 for effect in new_effects:
                     self._apply_effect(machine, effect)
         raise AssertionError("The machines keep producing events.")

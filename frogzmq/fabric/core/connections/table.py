@@ -386,24 +386,6 @@ class PeerTable:
     def snapshot(self, now: float) -> list[dict[str, object]]:
         return [contact.row(now) for contact in self.contacts.values()] + self._seeds.snapshot()
 
-    def check(self) -> None:
-        """Assert the invariants. Used by tests and the simulator."""
-        links = self._dialer.links
-        assert len(self.contacts) <= self.settings.max_peers
-        for endpoint, owner in links.items():
-            if endpoint != owner.endpoint:
-                assert isinstance(owner, Contact)
-                assert endpoint in owner.dialing.attempts or endpoint in owner.search.trials
-        for peer, contact in self.contacts.items():
-            assert contact.peer == peer
-            endpoints = (contact.endpoint, *contact.dialing.attempts, *contact.search.trials)
-            assert all(links[endpoint] is contact for endpoint in endpoints if endpoint)
-            assert (contact.state in ATTACHED) == bool(contact.endpoint)
-            assert not contact.endpoint or not contact.dialing.attempts or not contact.idle
-            assert contact.state in REACHABLE or not contact.search.trials
-            assert len(contact.pings) <= MAX_PINGS
-            assert self._due(contact) >= contact.timer_at
-
     def _touch_owner(self, endpoint: str) -> Contact | Seed | None:
         """Return the owner of the link to ``endpoint``, if any, and mark it for rescheduling."""
         owner = self._dialer.links.get(endpoint)

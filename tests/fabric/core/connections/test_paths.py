@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from support.simulation.invariants import check_table
 from support.simulation.peernet import identity
 
 from frogzmq.base.types import PeerId
@@ -174,7 +175,7 @@ class PathSimulation:
             else:
                 self.now = max(self.now, self.alice.deadline)
                 self.apply_effects(self.alice.handle(Tick(), self.now))
-            self.alice.check()
+            check_table(self.alice)
         self.now = until
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.simulation.cluster import Cluster, SimPeer
+from support.simulation.invariants import check_table
 
 from frogzmq.base.types import PeerId
 from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME, address_of
@@ -104,7 +105,7 @@ class Office(Cluster):
         for a, b in self.pairs():
             assert a.reaches(b)
             assert a.core.membership.members.live_count == len(self.machines)
-            a.core.peers.check()
+            check_table(a.core.peers)
         return seconds
 
 

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.simulation.invariants import check_table
 from support.simulation.peernet import Network, identity
 
 from frogzmq.base.types import PeerId
@@ -56,7 +57,7 @@ def advance(peers: PeerTable, start: float, until: float) -> list[object]:
     while peers.deadline <= until:
         now = max(now, peers.deadline)
         out += peers.handle(Tick(), now)
-        peers.check()
+        check_table(peers)
     return out
 
 
@@ -126,7 +127,7 @@ def test_addresses_are_raced_and_the_first_to_reply_wins():
     out = alice.handle(LinkReceived(second, Welcome(who=bob)), 0.4)
     assert out[0] == Hangup(first)
     assert of_type(out, Attach)[0].endpoint == second
-    alice.check()
+    check_table(alice)
 
 
 def test_unresponsive_address_is_abandoned_after_the_hello_timeout():
@@ -535,7 +536,7 @@ def test_seeds_are_retried_indefinitely_with_backoff():
         ]
         now = alice.deadline
         out += alice.handle(Tick(), now)
-        alice.check()
+        check_table(alice)
     assert 8 <= dials <= 20
     assert alice.deadline - now <= 30.0
     assert "refused" in str(alice.snapshot(now)[0]["tried"])
@@ -554,7 +555,7 @@ def test_seed_becomes_a_peer_when_it_replies_and_two_seeds_of_one_peer_share_a_l
     assert alice.handle(LinkReceived(BOB_ENDPOINT, Welcome(who=BOB)), 0.4) == [Hangup(BOB_ENDPOINT)]
     assert len(alice.snapshot(0.5)) == 1
     assert alice.is_configured(BOB_ID)
-    alice.check()
+    check_table(alice)
 
 
 def test_released_peer_is_disconnected_and_causes_no_further_work():
@@ -775,7 +776,7 @@ def test_stalled_link_is_replaced_even_if_it_recovers():
     ]
     assert not alice.handle(LinkReceived(BOB_ENDPOINT, Pong(nonce=1, sent=0.0)), 3.7)
     assert Hangup(BOB_ENDPOINT) in alice.handle(LinkReceived(replacement, Welcome(who=BOB)), 3.8)
-    alice.check()
+    check_table(alice)
     assert alice.contacts[BOB_ID].epoch == 2
 
 
@@ -808,7 +809,7 @@ def test_inbound_connection_takes_over_if_the_outbound_one_stalls_permanently():
     out = alice.handle(LinkReceived(inbound, Welcome(who=BOB)), 8.1)
     assert of_type(out, PeerUp) == [PeerUp(BOB_ID, 2)]
     assert Hangup(BOB_ENDPOINT) in out
-    alice.check()
+    check_table(alice)
 
 
 def test_peer_is_dialed_at_once_if_its_inbound_connection_was_the_link_and_closes():
@@ -840,7 +841,7 @@ def test_new_connection_replaces_a_stalled_one():
     assert of_type(out, PeerUp) == [PeerUp(BOB_ID, 2)]
     assert not of_type(out, PeerDown)
     assert alice.snapshot(3.8)[0]["endpoint"] == BOB_ENDPOINT
-    alice.check()
+    check_table(alice)
 
 
 def test_hello_is_sent_on_only_one_replacement_connection_at_a_time():

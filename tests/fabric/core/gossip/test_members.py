@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from support.simulation.cluster import Cluster, SimPeer
+from support.simulation.invariants import check_table
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.fabric.core.effects import Dial
@@ -57,7 +58,7 @@ class SeededCluster(Cluster):
         for peer in self.peers.values():
             if peer.alive:
                 peer.core.membership.swim.check()
-                peer.core.peers.check()
+                check_table(peer.core.peers)
 
 
 def connection_counts(cluster: Cluster) -> dict[str, int]:
