@@ -81,7 +81,7 @@ __all__ = [
 _LAZY_MODULES = {
     "BestWeights": "frogzmq.team.state.best",
     "Checkpoint": "frogzmq.team.state.checkpoint",
-    "Client": "frogzmq.fabric.client",
+    "Client": "frogzmq.fabric.client.client",
     "Options": "frogzmq.client.options",
     "Team": "frogzmq.team.team",
     "compare_fingerprints": "frogzmq.backend.receipts",

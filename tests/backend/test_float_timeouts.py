@@ -12,7 +12,7 @@ from support.ranks.pool import Pool
 
 import frogzmq
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]

@@ -27,7 +27,7 @@ from frogzmq.base.compat import module_command
 from frogzmq.cli import worker as worker_commands
 from frogzmq.cli.main import app
 from frogzmq.errors import PeerUnreachable
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.peer_query import PeerQuery
 from frogzmq.fabric.config import locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.fabric.keys.keys import format_key, load_or_create

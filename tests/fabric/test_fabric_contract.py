@@ -12,7 +12,7 @@ from support.ranks.reference import reference, results
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 from frogzmq.errors import Mismatch, RankLost
-from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.core.plan.model import make_hosts
 
 FabricFactory = Callable[[list[int], Mode, Order], Fabric]
 PLACEMENTS = [[0, 0], [0, 1], [0, 0, 1, 1], [0, 1, 0, 2]]

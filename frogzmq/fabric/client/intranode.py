@@ -22,7 +22,9 @@ import numpy as np
 
 from frogzmq.base.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId
 from frogzmq.fabric.client.handles import OpHandle
-from frogzmq.fabric.core.plan import COMBINING_KINDS, LocalPlan, Machine, Plan, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.model import COMBINING_KINDS, Machine, Plan
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.memory import shared_buffer
 from frogzmq.fabric.memory.client import Bytes

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from frogzmq.base.types import ConnId, GroupId, PeerId
 from frogzmq.fabric.core.events import MessageKey, PeerDown, PeerUp
-from frogzmq.fabric.core.plan import LocalPlan
+from frogzmq.fabric.core.plan.local import LocalPlan
 from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.messages.base import Message
 from frogzmq.fabric.wire.messages.collectives import WantBlocks

@@ -10,7 +10,7 @@ from frogzmq.base.types import GroupId, PeerId
 from frogzmq.fabric.core.collectives.op import Op
 from frogzmq.fabric.core.effects import Effect
 from frogzmq.fabric.core.names import with_distinct_names
-from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.core.plan.model import make_hosts
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire.messages.groups import JoinGroup, Loss
 

@@ -19,7 +19,8 @@ from frogzmq.base.digests import digest_chunk, tensor_root
 from frogzmq.base.platform.shared_memory import available_memory
 from frogzmq.base.types import REDUCING, Digest, GroupId, OpKind, ReduceOp, Role, dtype_of
 from frogzmq.errors import StoreFull, WireError
-from frogzmq.fabric.core.plan import LocalPlan, Plan
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.model import Plan
 from frogzmq.fabric.memory.allocator import Extent
 from frogzmq.fabric.memory.arena import Arena
 from frogzmq.fabric.memory.client import BYTE, Bytes

@@ -23,7 +23,7 @@ from torch.distributed import Store
 
 from frogzmq.backend import create
 from frogzmq.backend.rendezvous import init_method, new_group
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

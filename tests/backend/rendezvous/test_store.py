@@ -18,7 +18,7 @@ from support.running.ports import free_port
 
 from frogzmq.backend.errors import ConfigError
 from frogzmq.backend.rendezvous.store import FrogStore
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.limits import VALUE_BYTES
 from frogzmq.fabric.wire.messages.jobs import JobFormed, JobJoin
 

@@ -14,7 +14,8 @@ from support.ranks.reference import results
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 from frogzmq.fabric.client import intranode
 from frogzmq.fabric.client.intranode import make_algorithm, shard_kernel
-from frogzmq.fabric.core.plan import Machine, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.model import Machine
 
 CHUNK = 256
 

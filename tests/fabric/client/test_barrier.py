@@ -13,7 +13,7 @@ from support.ranks.spawned import machine_dirs
 from support.running.waiting import DEADLINE_S, HOUR_S
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 
 ALL_REDUCE = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "uint8", (4,))
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))

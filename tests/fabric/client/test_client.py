@@ -33,9 +33,10 @@ from frogzmq.errors import (
     RankLost,
     StoreFull,
 )
-from frogzmq.fabric.client import Client, GroupHandle, segments
+from frogzmq.fabric.client import segments
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.connection import PeerConnection
-from frogzmq.fabric.client.group import COPY_STEP_BYTES
+from frogzmq.fabric.client.group import COPY_STEP_BYTES, GroupHandle
 from frogzmq.fabric.core.collectives.group import MAX_WINDOWS_AHEAD
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire import local as w
@@ -436,7 +437,7 @@ import os, sys, time
 sys.path.insert(0, os.environ["TESTS"])
 import numpy as np
 from support.peers.fakepeer import join_request
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 client = Client()
 group = client.join(join_request(0, 1))
 print("joined", flush=True)
@@ -501,7 +502,7 @@ child.wait()
     worker = """
 import os, sys, time
 sys.path.insert(0, os.environ["TESTS"])
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 client = Client()
 print("up", flush=True)
 time.sleep(600)

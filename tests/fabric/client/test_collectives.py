@@ -15,7 +15,7 @@ from support.running.waiting import wait_until
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import Mismatch, WireError
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.base import INLINE
 from frogzmq.fabric.wire.messages.collectives import Post

@@ -19,7 +19,7 @@ from support.running.waiting import DEADLINE_S, wait_until
 
 WORKER = """
 import json, os, random, sys, time
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.errors import FrogError
 from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOp
 from frogzmq.fabric.wire.messages.jobs import JobJoin

@@ -20,7 +20,7 @@ from support.ranks.numpy_ranks import ROOT, NumpyJob, NumpyRank, repeated
 from support.running.leftovers import running_pids, wait_until_exited
 from support.running.waiting import DEADLINE_S, wait_until
 
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
@@ -126,7 +126,7 @@ WORKER = """
 import os, sys, time
 import numpy as np
 from support.ranks.numpy_ranks import BARRIER
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages.groups import JoinGroup, GroupOptions, Member
 rank, size, out = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 client = Client()
@@ -223,7 +223,7 @@ def test_rank_interrupted_while_starting_its_peer_leaves_no_process(
     (runtime_dir,) = machines(1)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
     env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(runtime_dir)}
-    code = "import time, frogzmq.fabric.client as c; print('started', flush=True); c.Client(); time.sleep(60)"
+    code = "import time; from frogzmq import Client; print('started', flush=True); Client(); time.sleep(60)"
     with subprocess.Popen(
         [sys.executable, "-c", code], env=env, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as rank:

@@ -10,7 +10,9 @@ import pytest
 
 from frogzmq.base.types import Descriptor, Digest, GroupId, Mode, OpKind, Order, PeerId, ReduceOp, Role
 from frogzmq.errors import StoreFull, WireError
-from frogzmq.fabric.core.plan import LocalPlan, Plan, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.model import Plan, make_hosts
 from frogzmq.fabric.memory import op_buffers
 from frogzmq.fabric.memory.arena import Arena
 from frogzmq.fabric.memory.op_buffers import DataPlane

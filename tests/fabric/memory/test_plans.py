@@ -26,7 +26,9 @@ from frogzmq.base.types import (
     Role,
     dtype_of,
 )
-from frogzmq.fabric.core.plan import LocalPlan, Plan, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.model import Plan, make_hosts
 from frogzmq.fabric.memory.arena import Arena
 from frogzmq.fabric.memory.client import ArenaMap
 from frogzmq.fabric.memory.op_buffers import DataPlane

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
 # Joins one job per line of input. This avoids starting a launcher for most jobs.
 PARTICIPANT = """
 import sys
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages.jobs import JobJoin
 
 for line in sys.stdin:

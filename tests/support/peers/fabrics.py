@@ -18,7 +18,7 @@ from support.simulation.cluster import Cluster
 
 from frogzmq.base.types import Descriptor, Mode, Order
 from frogzmq.errors import FrogError
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 WAIT_S = 30.0

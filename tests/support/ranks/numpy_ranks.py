@@ -29,7 +29,9 @@ from support.running.waiting import DEADLINE_S
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import FrogError
-from frogzmq.fabric.client import Client, GroupHandle, OpHandle
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.handles import OpHandle
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 

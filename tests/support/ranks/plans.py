@@ -21,7 +21,8 @@ from frogzmq.base.types import (
     ReduceOp,
     dtype_of,
 )
-from frogzmq.fabric.core.plan import Plan, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.model import Plan, make_hosts
 
 ReduceFn = Callable[[Sequence[np.ndarray], int], np.ndarray]
 """``reduce_fn(inputs, divide_by)`` performs one level of a reduction."""

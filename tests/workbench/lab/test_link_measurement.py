@@ -41,7 +41,7 @@ for op in range(1, 25):
 if rank == 0:
     print("LINKS", json.dumps(links), flush=True)
 if rank == 1:  # The next job on this machine starts with the measured bandwidth.
-    from frogzmq.fabric.client import Client
+    from frogzmq.fabric.client.client import Client
     client = Client()
     print("UPLINK", client.welcome.who.uplink, flush=True)
     client.close()

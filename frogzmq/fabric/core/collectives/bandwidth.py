@@ -27,17 +27,11 @@ from frogzmq.fabric.core.connections.contact import AMPLE_BPS, AMPLE_MIN_BPS
 from frogzmq.fabric.core.connections.sites import SiteFinder
 from frogzmq.fabric.core.effects import Effect, Send
 from frogzmq.fabric.core.group_state import FINAL_WATERMARK, GroupState
-from frogzmq.fabric.core.plan import (
-    LocalPlan,
-    Sites,
-    bottleneck_time,
-    is_sharded,
-    make_plan,
-    owner_shares,
-    rooted_shares,
-    slowest_rate,
-    uses_sites,
-)
+from frogzmq.fabric.core.plan.build import is_sharded, make_plan, uses_sites
+from frogzmq.fabric.core.plan.chunk_size import slowest_rate
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.routes import Sites
+from frogzmq.fabric.core.plan.shares import bottleneck_time, owner_shares, rooted_shares
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.collectives import (
     BandwidthHold,

@@ -19,7 +19,7 @@ from frogzmq.fabric.core.collectives.bandwidth import GroupPlans
 from frogzmq.fabric.core.connections.table import PeerTable
 from frogzmq.fabric.core.effects import Effect, Fail, NotifyJoined, Send, SendNotice
 from frogzmq.fabric.core.group_state import GroupState
-from frogzmq.fabric.core.plan import PLAN_VERSION
+from frogzmq.fabric.core.plan.build import PLAN_VERSION
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire.limits import clip
 from frogzmq.fabric.wire.messages.groups import GroupFailed, GroupReady, JoinGroup

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from frogzmq.base.digests import root_of
 from frogzmq.base.types import Digest
-from frogzmq.fabric.core.plan import LocalPlan
+from frogzmq.fabric.core.plan.local import LocalPlan
 
 
 class Contribution(NamedTuple):

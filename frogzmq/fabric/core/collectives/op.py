@@ -9,7 +9,8 @@ from frogzmq.base.digests import NO_DIGEST, root_of
 from frogzmq.base.types import Descriptor, Digest, GroupId, PeerId, Role
 from frogzmq.fabric.core.collectives.hashes import Contribution, ContributionHashes
 from frogzmq.fabric.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, Send, SendChunk
-from frogzmq.fabric.core.plan import LocalPlan, Part, Plan
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.model import Part, Plan
 from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.limits import INLINE_BYTES, LISTED_HASHES
 from frogzmq.fabric.wire.messages.collectives import ContributionHash, WantBlocks

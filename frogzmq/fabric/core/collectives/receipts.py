@@ -34,7 +34,7 @@ from frogzmq.base.types import Digest, OpKind
 from frogzmq.fabric.core.collectives.op import Op
 from frogzmq.fabric.core.effects import Effect, HashResult, NotifyVerified, Send, SendNotice
 from frogzmq.fabric.core.group_state import GroupState, machine_text
-from frogzmq.fabric.core.plan import Plan
+from frogzmq.fabric.core.plan.model import Plan
 from frogzmq.fabric.wire.limits import RECEIPT_ROWS
 from frogzmq.fabric.wire.messages.collectives import OpReceipt
 

@@ -13,7 +13,7 @@ from frogzmq.fabric.core.connections.flow_control import FlowControl
 from frogzmq.fabric.core.effects import Effect, Publish, Send
 from frogzmq.fabric.core.events import BlocksMissing
 from frogzmq.fabric.core.group_state import FINAL_WATERMARK, GroupState
-from frogzmq.fabric.core.plan import Plan
+from frogzmq.fabric.core.plan.model import Plan
 from frogzmq.fabric.core.settings import Counters
 from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.limits import LISTED_HASHES

@@ -8,7 +8,8 @@ from frogzmq.base.types import OpKind
 from frogzmq.fabric.core.connections.sites import SiteFinder, number_sites
 from frogzmq.fabric.core.effects import Effect, NotifySites, Send, SendNotice
 from frogzmq.fabric.core.group_state import GroupState
-from frogzmq.fabric.core.plan import Plan, Router, Sites
+from frogzmq.fabric.core.plan.model import Plan
+from frogzmq.fabric.core.plan.routes import Router, Sites
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.collectives import SiteReport
 

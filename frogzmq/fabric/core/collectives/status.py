@@ -9,7 +9,7 @@ from frogzmq.fabric.core.collectives.group import Group
 from frogzmq.fabric.core.collectives.op import HASH_ROLE, ChunkKey, Op
 from frogzmq.fabric.core.collectives.receipts import OpRecord, receipt_digest
 from frogzmq.fabric.core.connections.table import PeerTable
-from frogzmq.fabric.core.plan import Plan
+from frogzmq.fabric.core.plan.model import Plan
 from frogzmq.fabric.wire.frames import MESSAGE_SEQ, split_seq
 
 MAX_OPS_SHOWN = 64

@@ -21,7 +21,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from frogzmq.fabric.core.collectives.op import Op
-from frogzmq.fabric.core.plan import SYNCHRONIZING_KINDS
+from frogzmq.fabric.core.plan.local import SYNCHRONIZING_KINDS
 
 BATCH_SIZE = 32  # Small operations are processed in batches of this size, which is much cheaper.
 MAX_OPS_PER_STEP = 256  # If no operation recurs, a step ends after this many operations.

@@ -23,30 +23,3 @@ If the result has a different shape than a contribution, or differs between mach
 the position of each piece. The result of one rank is its *interval*, and a machine's result buffer holds
 the intervals of its ranks back to back.
 """
-
-from frogzmq.fabric.core.plan.build import PLAN_VERSION, is_sharded, make_plan, uses_sites
-from frogzmq.fabric.core.plan.chunk_size import slowest_rate
-from frogzmq.fabric.core.plan.local import SYNCHRONIZING_KINDS, LocalPlan
-from frogzmq.fabric.core.plan.model import COMBINING_KINDS, Machine, Part, Plan, make_hosts
-from frogzmq.fabric.core.plan.routes import Router, Sites
-from frogzmq.fabric.core.plan.shares import bottleneck_time, owner_shares, rooted_shares
-
-__all__ = [
-    "COMBINING_KINDS",
-    "PLAN_VERSION",
-    "SYNCHRONIZING_KINDS",
-    "LocalPlan",
-    "Machine",
-    "Part",
-    "Plan",
-    "Router",
-    "Sites",
-    "bottleneck_time",
-    "is_sharded",
-    "make_hosts",
-    "make_plan",
-    "owner_shares",
-    "rooted_shares",
-    "slowest_rate",
-    "uses_sites",
-]

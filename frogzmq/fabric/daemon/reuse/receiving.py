@@ -11,7 +11,7 @@ from frogzmq.base.types import GroupId, OpKind, PeerId, Role
 from frogzmq.fabric.core import events
 from frogzmq.fabric.core.collectives.op import ChunkKey
 from frogzmq.fabric.core.peer import PeerCore
-from frogzmq.fabric.core.plan import LocalPlan
+from frogzmq.fabric.core.plan.local import LocalPlan
 from frogzmq.fabric.daemon.reuse.sources import BlockSource, CachedBlocks, OldOutput, Rebuilt, rebuild
 from frogzmq.fabric.daemon.workers import ChunkTasks, Workers
 from frogzmq.fabric.memory.block_cache import BlockCache

@@ -16,7 +16,7 @@ from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.fabric.core.collectives.group import Group
 from frogzmq.fabric.core.connections.contact import AMPLE_MIN_BPS
 from frogzmq.fabric.core.events import UplinkSample
-from frogzmq.fabric.core.plan import owner_shares
+from frogzmq.fabric.core.plan.shares import owner_shares
 
 
 def group(cluster: Cluster, name: str) -> Group:

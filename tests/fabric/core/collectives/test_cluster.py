@@ -17,7 +17,7 @@ from frogzmq.errors import DeadlineExceeded, IntegrityError, Mismatch, PeerUnrea
 from frogzmq.fabric.core.collectives.group import DONE_DELAY_S
 from frogzmq.fabric.core.effects import Send
 from frogzmq.fabric.core.events import RankJoined
-from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.core.plan.model import make_hosts
 from frogzmq.fabric.wire.messages.collectives import OpDone
 from frogzmq.fabric.wire.messages.groups import GroupOptions
 

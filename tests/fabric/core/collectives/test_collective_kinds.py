@@ -15,7 +15,7 @@ from support.simulation.network import LinkModel
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import Mismatch, RankLost
-from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.core.plan.model import make_hosts
 from frogzmq.fabric.core.settings import CoreSettings
 
 SPLIT_KINDS = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)

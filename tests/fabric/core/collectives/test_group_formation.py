@@ -11,7 +11,7 @@ from frogzmq.fabric.core.collectives.forming import member_prefix_digests, share
 from frogzmq.fabric.core.effects import Fail, NotifyJoined
 from frogzmq.fabric.core.events import LinkReceived, LinkUp, RankJoined, Received
 from frogzmq.fabric.core.peer import PeerCore
-from frogzmq.fabric.core.plan import PLAN_VERSION
+from frogzmq.fabric.core.plan.build import PLAN_VERSION
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.connections import Hello, Welcome

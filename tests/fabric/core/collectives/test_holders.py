@@ -10,7 +10,7 @@ from support.simulation.network import LinkModel
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.errors import RankLost
-from frogzmq.fabric.core.plan import make_hosts
+from frogzmq.fabric.core.plan.model import make_hosts
 from frogzmq.fabric.wire.messages.collectives import Have
 
 COUNT = 700_000

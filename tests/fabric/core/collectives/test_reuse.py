@@ -11,7 +11,9 @@ from support.simulation.sites import agreed_sites, guess, make_sites
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.errors import Mismatch, RankLost
 from frogzmq.fabric.core.collectives.repair import REBUILD_TIMEOUT_S
-from frogzmq.fabric.core.plan import Sites, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.model import make_hosts
+from frogzmq.fabric.core.plan.routes import Sites
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.daemon.reuse import receiving
 from frogzmq.fabric.daemon.reuse.guesses import WHOLE_BROADCASTS

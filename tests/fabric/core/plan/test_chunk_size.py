@@ -3,8 +3,15 @@
 import pytest
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
-from frogzmq.fabric.core.plan import make_hosts, make_plan, slowest_rate
-from frogzmq.fabric.core.plan.chunk_size import CHUNK_COST_S, INTERNET_BPS, LAN_BPS, best_chunk_bytes
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.chunk_size import (
+    CHUNK_COST_S,
+    INTERNET_BPS,
+    LAN_BPS,
+    best_chunk_bytes,
+    slowest_rate,
+)
+from frogzmq.fabric.core.plan.model import make_hosts
 
 MIB = 1 << 20
 

@@ -11,7 +11,8 @@ from support.ranks.reference import reference, results
 from support.ranks.samples import cells, sample
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
-from frogzmq.fabric.core.plan import Plan, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.model import Plan, make_hosts
 from frogzmq.fabric.reduce.kernels import reduce_into
 
 

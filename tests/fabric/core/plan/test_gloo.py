@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
-from frogzmq.fabric.core.plan import make_hosts, make_plan
-from frogzmq.fabric.core.plan.build import LARGE_TENSOR_CHUNKS
+from frogzmq.fabric.core.plan.build import LARGE_TENSOR_CHUNKS, make_plan
+from frogzmq.fabric.core.plan.model import make_hosts
 from frogzmq.fabric.core.plan.ring import ring_chunk_nbytes, ring_ranges
 
 

@@ -12,8 +12,8 @@ from support.ranks.plans import itemsize, plans
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 from frogzmq.errors import Mismatch
-from frogzmq.fabric.core.plan import Machine, make_hosts, make_plan
-from frogzmq.fabric.core.plan.build import resolve_mode
+from frogzmq.fabric.core.plan.build import make_plan, resolve_mode
+from frogzmq.fabric.core.plan.model import Machine, make_hosts
 from frogzmq.fabric.core.plan.spans import ALIGN, split_spans
 
 DTYPES = ("uint8", "float16", "float32", "float64", "complex128")

@@ -6,7 +6,9 @@ import pytest
 from fabric.memory.test_plans import CHUNK, Machines, make_inputs
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
-from frogzmq.fabric.core.plan import LocalPlan, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.local import LocalPlan
+from frogzmq.fabric.core.plan.model import make_hosts
 
 
 @pytest.mark.parametrize(

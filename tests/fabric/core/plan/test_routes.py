@@ -25,7 +25,9 @@ from frogzmq.base.types import (
     Role,
     dtype_of,
 )
-from frogzmq.fabric.core.plan import Sites, make_hosts, make_plan
+from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.model import make_hosts
+from frogzmq.fabric.core.plan.routes import Sites
 from frogzmq.fabric.core.settings import CoreSettings
 
 

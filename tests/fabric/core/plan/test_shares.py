@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.fabric.core.plan import owner_shares, rooted_shares
-from frogzmq.fabric.core.plan.shares import TOTAL_SHARES
+from frogzmq.fabric.core.plan.shares import TOTAL_SHARES, owner_shares, rooted_shares
 
 
 def all_reduce_time(rates: list[float], shares: list[float]) -> float:

@@ -22,7 +22,7 @@ GIGABYTE = 1 << 30
 RANK = """
 import json, os, sys
 import numpy as np
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.base.types import Descriptor
 from frogzmq.base.types import OpKind, ReduceOp
 from frogzmq.fabric.wire.messages.base import Identity

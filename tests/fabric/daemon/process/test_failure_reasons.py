@@ -11,7 +11,7 @@ from support.installation.accounts import LOOPBACK, Account, account
 from support.peers.local import Local
 
 from frogzmq.errors import PeerUnreachable
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.config import state_dir
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]

@@ -13,7 +13,7 @@ from support.running.waiting import DEADLINE_S
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.errors import FrogError
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire import local as local_wire
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 from frogzmq.fabric.wire.messages.session import LeaseReply

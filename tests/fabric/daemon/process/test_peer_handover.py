@@ -16,7 +16,7 @@ from support.ranks.spawned import machine_dirs
 from support.running.leftovers import assert_nothing_left_behind, running_pids, wait_until_exited
 from support.running.waiting import DEADLINE_S, HOUR_S, wait_until
 
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.groups import Failed

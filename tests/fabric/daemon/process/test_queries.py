@@ -10,7 +10,7 @@ from support.installation.accounts import LOOPBACK
 from support.peers.processes import Fleet
 from support.running.waiting import wait_until
 
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages.groups import LocalJoined
 from frogzmq.fabric.wire.messages.jobs import JobJoin
 

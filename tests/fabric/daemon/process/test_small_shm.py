@@ -19,7 +19,7 @@ import os, sys, threading
 from pathlib import Path
 import numpy as np
 from support.peers.processes import Fleet
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.base.types import Descriptor
 from frogzmq.base.types import OpKind, ReduceOp
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member

@@ -19,7 +19,7 @@ from support.running.waiting import wait_until
 import frogzmq
 from frogzmq.base.platform import PORTABLE, processes
 from frogzmq.errors import VersionMismatch
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.runtime import directories, process, upgrade
 from frogzmq.fabric.runtime.control import ControlConnection
 from frogzmq.fabric.wire.messages import PROTOCOL

@@ -13,7 +13,7 @@ from support.running.waiting import HOUR_S
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import PeerUnreachable
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire import local as ranks
 from frogzmq.fabric.wire.messages.groups import Failed, GroupOptions, JoinGroup, LocalJoined, Member
 from frogzmq.fabric.wire.messages.session import LocalBye

@@ -16,7 +16,8 @@ from support.peers.processes import ROOT, Fleet
 
 from frogzmq.base.platform import forks
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.fabric.client import Client, GroupHandle
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))

@@ -19,11 +19,12 @@ from support.running.waiting import DEADLINE_S, HOUR_S, wait_until
 
 from frogzmq.base.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
-from frogzmq.fabric.client import Client, intranode, segments
+from frogzmq.fabric.client import intranode, segments
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.handles import OpHandle
 from frogzmq.fabric.client.intranode import FALLBACK_TIMEOUT_S, MAX_OPTIONAL_WAIT_S, IntranodeOps
-from frogzmq.fabric.core.plan import Plan
+from frogzmq.fabric.core.plan.model import Plan
 from frogzmq.fabric.memory import shared_buffer
 from frogzmq.fabric.reduce.kernels import PartKernel
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member

@@ -12,7 +12,8 @@ from support.peers.processes import Fleet
 
 from frogzmq.base.platform import PORTABLE
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.fabric.client import Client, GroupHandle
+from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]

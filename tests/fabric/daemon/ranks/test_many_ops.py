@@ -20,7 +20,7 @@ MEGABYTE = 1 << 20
 RANK = """
 import json, os, sys, time
 import numpy as np
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.base.types import Descriptor
 from frogzmq.base.types import OpKind, ReduceOp
 from frogzmq.fabric.wire.messages.base import Identity

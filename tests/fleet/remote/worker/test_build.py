@@ -87,7 +87,7 @@ import os, time
 print("waiting")
 while not os.path.exists("go"):
     time.sleep(0.05)
-from frogzmq.fabric.client import Client
+from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.messages import PROTOCOL
 Client().close()
 print("protocol", PROTOCOL)
