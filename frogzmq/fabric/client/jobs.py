@@ -23,20 +23,8 @@ from frogzmq.fabric.client.session import PeerSession
 from frogzmq.fabric.config import QUEUED_JOB_VARIABLE, environment
 from frogzmq.fabric.wire import local
 from frogzmq.fabric.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_CALLS, clip
+from frogzmq.fabric.wire.messages import jobs
 from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived
-from frogzmq.fabric.wire.messages.jobs import (
-    JobClose,
-    JobCloseNotice,
-    JobFailed,
-    JobFormed,
-    JobJoin,
-    JobJson,
-    JobLeave,
-    JobNote,
-    JobStatusReply,
-    JobStatusRequest,
-    ParticipantGone,
-)
 from frogzmq.fabric.wire.messages.key_value import (
     KeyValueCall,
     KeyValueOutcome,
@@ -162,19 +150,19 @@ class JobCalls:
         self._join_reply = PendingReply()
         self._replies: dict[int, PendingReply] = {}
         self._next_req = 1
-        self.closed_jobs: dict[str, JobCloseNotice] = {}
+        self.closed_jobs: dict[str, jobs.JobCloseNotice] = {}
         self._last_note_at = 0.0
         self.on_note: Callable[[str], None] = lambda text: None
-        self.on_participant_left: Callable[[ParticipantGone], None] = lambda event: None
+        self.on_participant_left: Callable[[jobs.ParticipantGone], None] = lambda event: None
         self.on_heartbeat: Callable[[HeartbeatReceived], None] = lambda heartbeat: None
         self.on_stop: Callable[[str], None] = lambda requester_name: None
         self.on_member_left: Callable[[MemberLeftNotice], None] = lambda notice: None
         self.has_team = False
-        kinds = [kind for kind in local.KINDS if issubclass(kind, JobJson)]
+        kinds = [kind for kind in local.KINDS if issubclass(kind, jobs.JobJson)]
         self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._on_message)
 
     # -------------------------------------------------------------------------- jobs
-    def join(self, request: JobJoin) -> JobFormed:
+    def join(self, request: jobs.JobJoin) -> jobs.JobFormed:
         """Join a job and wait until its rendezvous round starts.
 
         Raises:
@@ -204,23 +192,23 @@ class JobCalls:
         except BaseException:
             self.leave(False, "interrupted while waiting for the job to start")
             raise
-        assert isinstance(reply.value, JobFormed)
+        assert isinstance(reply.value, jobs.JobFormed)
         return reply.value
 
     def leave(self, clean: bool, reason: str) -> None:
         """Leave the job. This uses ``say``, which unlike ``send_json`` does not raise if the peer is gone."""
-        self._client.say(JobLeave(clean=clean, reason=clip(reason)))
+        self._client.say(jobs.JobLeave(clean=clean, reason=clip(reason)))
 
     def close(self, job: str, reason: str) -> None:
         """Close a job, so that none of its current participants starts another round.
 
         Raises ``PeerUnreachable`` if the request cannot be sent.
         """
-        self._client.connection.send_json(JobClose(job=job, reason=clip(reason)))
+        self._client.connection.send_json(jobs.JobClose(job=job, reason=clip(reason)))
 
     def num_waiting(self) -> int:
         """Return how many participants are waiting to join this process's job."""
-        status = self._query(JobStatusRequest(req=self._allocate_req()), JobStatusReply)
+        status = self._query(jobs.JobStatusRequest(req=self._allocate_req()), jobs.JobStatusReply)
         self.has_team |= status.team
         return status.waiting
 
@@ -231,7 +219,7 @@ class JobCalls:
         """
         return self._query(TeamStopRequest(req=self._allocate_req(), job=job), TeamStopReply)
 
-    def _query(self, request: JobStatusRequest | TeamStopRequest, reply_type: type[ReplyT]) -> ReplyT:
+    def _query(self, request: jobs.JobStatusRequest | TeamStopRequest, reply_type: type[ReplyT]) -> ReplyT:
         req, reply = self._send(request)
         try:
             self._wait(reply, QUERY_TIMEOUT_S)
@@ -283,7 +271,7 @@ class JobCalls:
         return req
 
     def _send(
-        self, message: JobStatusRequest | KeyValueRequest | TeamStopRequest
+        self, message: jobs.JobStatusRequest | KeyValueRequest | TeamStopRequest
     ) -> tuple[int, PendingReply]:
         reply = self._replies[message.req] = PendingReply()
         self._client.connection.send_json(message)
@@ -294,19 +282,19 @@ class JobCalls:
         self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 
     # -------------------------------- message handlers (run in the thread that is reading the socket)
-    def _on_message(self, message: JobJson) -> None:
+    def _on_message(self, message: jobs.JobJson) -> None:
         match message:
-            case JobFormed():
+            case jobs.JobFormed():
                 self._join_reply.resolve(message)
-            case JobFailed():
+            case jobs.JobFailed():
                 self._join_reply.resolve(error=from_code(message.code, message.text))
-            case JobCloseNotice():
+            case jobs.JobCloseNotice():
                 self.closed_jobs[message.job] = message
                 self._join_reply.resolve(error=GroupBroken(message.text))
-            case JobNote():
+            case jobs.JobNote():
                 self._last_note_at = time.monotonic()
                 self.on_note(message.text)
-            case ParticipantGone():
+            case jobs.ParticipantGone():
                 self.on_participant_left(message)
             case HeartbeatReceived():
                 self.on_heartbeat(message)
@@ -314,7 +302,7 @@ class JobCalls:
                 self.on_stop(message.requester)
             case MemberLeftNotice():
                 self.on_member_left(message)
-            case JobStatusReply() | KeyValueReply() | TeamStopReply():
+            case jobs.JobStatusReply() | KeyValueReply() | TeamStopReply():
                 self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
 
     def fail_pending(self, error: FrogError) -> None:

@@ -16,14 +16,8 @@ from frogzmq.fabric.core.events import ANY_RANK
 from frogzmq.fabric.memory.client import Bytes, LeasedBlock
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.frames import message_seq
+from frogzmq.fabric.wire.messages import point_to_point
 from frogzmq.fabric.wire.messages.base import FINAL, INLINE
-from frogzmq.fabric.wire.messages.point_to_point import (
-    ANY_SOURCE,
-    MessageArrived,
-    MessageBytesRequest,
-    MessageDone,
-    MessageFailed,
-)
 
 # A message is sent eagerly if its payload is submitted before the receiver has posted a matching recv.
 MAX_EAGER_BYTES = 256 << 20  # per group, for large messages in the arena
@@ -191,7 +185,7 @@ class RankMessages:
                 n = message.n = self._last_receive_number = self._last_receive_number + 1
                 message.seq = message_seq(self.group.rank, n)
                 self._receiving[n] = message
-            source = ANY_SOURCE if src == ANY_RANK else src
+            source = point_to_point.ANY_SOURCE if src == ANY_RANK else src
             self._send(local.encode_receive_message(self.handle, n, source, tag, size, dtype))
         return message
 
@@ -308,16 +302,16 @@ class RankMessages:
     # ---------------------- notifications from the peer (run in the thread that is reading the socket)
     def on_message(self, notice: local.Datagram) -> None:
         match notice:
-            case MessageArrived():
+            case point_to_point.MessageArrived():
                 self.on_arrived(notice)
-            case MessageDone():
+            case point_to_point.MessageDone():
                 self.on_done(notice)
-            case MessageBytesRequest():
+            case point_to_point.MessageBytesRequest():
                 self.on_requested(notice)
-            case MessageFailed():
+            case point_to_point.MessageFailed():
                 self.on_failed(notice)
 
-    def on_requested(self, notice: MessageBytesRequest) -> None:
+    def on_requested(self, notice: point_to_point.MessageBytesRequest) -> None:
         """Prioritize a send, because its receiver has posted a matching receive."""
         with self._lock:
             message = self._announced.get((notice.dst, notice.n))
@@ -327,7 +321,7 @@ class RankMessages:
         if message is not None:
             self.start_queued()
 
-    def on_done(self, notice: MessageDone) -> None:
+    def on_done(self, notice: point_to_point.MessageDone) -> None:
         """Handle a ``MessageDone``, which has two meanings.
 
         If ``dst`` is ``ANY_SOURCE``, ``n`` is the cumulative number of inline sends that have finished. With
@@ -336,7 +330,7 @@ class RankMessages:
         """
         message = None
         with self._lock:
-            if notice.dst == ANY_SOURCE:
+            if notice.dst == point_to_point.ANY_SOURCE:
                 self._inline_finished = max(self._inline_finished, notice.n)
             else:
                 message = self._pop_announced((notice.dst, notice.n))
@@ -344,7 +338,7 @@ class RankMessages:
             self.group.complete(message, None)
         self.start_queued()
 
-    def on_arrived(self, notice: MessageArrived) -> None:
+    def on_arrived(self, notice: point_to_point.MessageArrived) -> None:
         """Copy the newly available bytes of a received message, and acknowledge them to the peer."""
         message = self._receiving.get(notice.n)
         flags = notice.flags
@@ -368,7 +362,7 @@ class RankMessages:
         if message is not None and (error is not None or flags & FINAL):
             self._complete_receive(message, error)
 
-    def on_failed(self, notice: MessageFailed) -> None:
+    def on_failed(self, notice: point_to_point.MessageFailed) -> None:
         """Fail one send, or one receive if ``dst`` is negative."""
         error = from_code(notice.code, notice.text)
         if notice.dst < 0:

@@ -15,15 +15,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.connections.contact import other_protocol_text
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.messages.calls import (
-    CallReply,
-    CallRequest,
-    CallResult,
-    FinishCall,
-    IncomingCall,
-    Serve,
-    StartCall,
-)
+from frogzmq.fabric.wire.messages import calls
 
 CONNECT_TIMEOUT_S = 5.0  # A call fails if its machine has no link for this long.
 FIRST_RETRANSMIT_S = 1.0
@@ -38,14 +30,14 @@ class ToPeer(NamedTuple):
     """Effect: send a message to another peer."""
 
     peer: PeerId
-    message: CallRequest | CallReply
+    message: calls.CallRequest | calls.CallReply
 
 
 class ToProcess(NamedTuple):
     """Effect: send a message to a local process."""
 
     conn: ConnId
-    message: IncomingCall | CallResult
+    message: calls.IncomingCall | calls.CallResult
 
 
 class OpenLink(NamedTuple):
@@ -71,7 +63,7 @@ class _Outgoing:
     conn: ConnId
     req: int
     peer: PeerId
-    request: CallRequest
+    request: calls.CallRequest
     expires_at: float
     link_deadline: float  # infinite once the request has been sent
     send_at: float
@@ -96,7 +88,7 @@ class CallRouter:
         self._numbers = count(1)
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: dict[int, _Incoming] = {}
-        self._replies: dict[_CallKey, tuple[float, CallReply]] = {}  # (expiry, reply), oldest first
+        self._replies: dict[_CallKey, tuple[float, calls.CallReply]] = {}  # (expiry, reply), oldest first
         self._retained_bytes = 0
 
     @property
@@ -109,7 +101,7 @@ class CallRouter:
         return min(times, default=math.inf)
 
     # ---------------------------------------------------------------- local processes
-    def serve(self, conn: ConnId, message: Serve, out: list[CallEffect]) -> None:
+    def serve(self, conn: ConnId, message: calls.Serve, out: list[CallEffect]) -> None:
         """Register a service, unless another process has it."""
         if self._services.get(message.service, conn) != conn:
             text = f"Another process on this machine already provides {message.service!r}."
@@ -118,12 +110,12 @@ class CallRouter:
         else:
             self._services[message.service] = conn
             text = ""
-        result = CallResult(req=message.req, code="ConfigError" if text else "", text=text)
+        result = calls.CallResult(req=message.req, code="ConfigError" if text else "", text=text)
         out.append(ToProcess(conn, result))
 
-    def start(self, conn: ConnId, message: StartCall, now: float, out: list[CallEffect]) -> None:
+    def start(self, conn: ConnId, message: calls.StartCall, now: float, out: list[CallEffect]) -> None:
         number = next(self._numbers)
-        request = CallRequest(
+        request = calls.CallRequest(
             number=number, service=message.service, body=message.body, timeout_s=message.timeout_s
         )
         call = self._outgoing[number] = _Outgoing(
@@ -138,7 +130,7 @@ class CallRouter:
         else:
             self._transmit(call, now, out)
 
-    def finish(self, conn: ConnId, message: FinishCall, now: float, out: list[CallEffect]) -> None:
+    def finish(self, conn: ConnId, message: calls.FinishCall, now: float, out: list[CallEffect]) -> None:
         """Pass a service's reply on. A reply to a call that has expired is dropped."""
         call = self._incoming.get(message.req)
         if call is not None and call.conn == conn:
@@ -156,7 +148,7 @@ class CallRouter:
 
     # ------------------------------------------------------------------- other peers
     def on_request(
-        self, peer: PeerId, instance: str, request: CallRequest, now: float, out: list[CallEffect]
+        self, peer: PeerId, instance: str, request: calls.CallRequest, now: float, out: list[CallEffect]
     ) -> None:
         key = peer, instance, request.number
         if key in self._replies:
@@ -175,14 +167,14 @@ class CallRouter:
         else:
             number = next(self._numbers)
             self._incoming[number] = _Incoming(key, conn, now + request.timeout_s)
-            message = IncomingCall(req=number, peer=peer, service=request.service, body=request.body)
+            message = calls.IncomingCall(req=number, peer=peer, service=request.service, body=request.body)
             out.append(ToProcess(conn, message))
 
-    def on_reply(self, peer: PeerId, reply: CallReply, out: list[CallEffect]) -> None:
+    def on_reply(self, peer: PeerId, reply: calls.CallReply, out: list[CallEffect]) -> None:
         call = self._outgoing.get(reply.number)
         if call is not None and call.peer == peer and reply.instance == self._instance:
             del self._outgoing[reply.number]
-            result = CallResult(req=call.req, body=reply.body, code=reply.code, text=reply.text)
+            result = calls.CallResult(req=call.req, body=reply.body, code=reply.code, text=reply.text)
             out.append(ToProcess(call.conn, result))
 
     def on_peer_up(self, peer: PeerId, now: float, out: list[CallEffect]) -> None:
@@ -230,13 +222,13 @@ class CallRouter:
 
     def _fail(self, call: _Outgoing, code: str, text: str, out: list[CallEffect]) -> None:
         del self._outgoing[call.request.number]
-        out.append(ToProcess(call.conn, CallResult(req=call.req, code=code, text=limits.clip(text))))
+        out.append(ToProcess(call.conn, calls.CallResult(req=call.req, code=code, text=limits.clip(text))))
 
     def _reply(
         self, key: _CallKey, body: bytes, code: str, text: str, now: float, out: list[CallEffect]
     ) -> None:
         peer, instance, number = key
-        reply = CallReply(number=number, instance=instance, body=body, code=code, text=text)
+        reply = calls.CallReply(number=number, instance=instance, body=body, code=code, text=text)
         if peer == self._me:
             self.on_reply(peer, reply, out)
             return

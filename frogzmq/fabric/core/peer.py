@@ -29,14 +29,8 @@ from frogzmq.fabric.core.store.exchange import ChunkExchange
 from frogzmq.fabric.core.store.holdings import HoldingsTable
 from frogzmq.fabric.core.store.links import PeerLinks
 from frogzmq.fabric.wire.frames import ChunkHeader
+from frogzmq.fabric.wire.messages import collectives
 from frogzmq.fabric.wire.messages.base import Control, Identity
-from frogzmq.fabric.wire.messages.collectives import (
-    ContributionHash,
-    OpDescriptor,
-    OpDone,
-    OpReceipt,
-    Want,
-)
 from frogzmq.fabric.wire.messages.connections import Bye, Credit
 from frogzmq.fabric.wire.messages.groups import GroupFailed, GroupReady, RankGone
 from frogzmq.fabric.wire.messages.membership import GossipControl
@@ -62,11 +56,11 @@ LOCAL_EVENT_HANDLERS: dict[type, Callable[[Group, Any, float, list[Effect]], Non
 """The `Group` method that handles each event from a local rank or from the driver."""
 
 REMOTE_MESSAGE_HANDLERS: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
-    OpDone: Group.on_done,
-    ContributionHash: Group.on_hash,
+    collectives.OpDone: Group.on_done,
+    collectives.ContributionHash: Group.on_hash,
     GroupFailed: Group.on_failed,
     RankGone: Group.on_rank_gone,
-    OpDescriptor: Group.on_descriptor,
+    collectives.OpDescriptor: Group.on_descriptor,
     **dict.fromkeys(get_args(RepairMessage), Group.on_repair),
     **dict.fromkeys(get_args(BandwidthMessage), Group.on_bandwidth),
     **dict.fromkeys(get_args(PointToPointControl), Group.on_message),
@@ -142,7 +136,7 @@ class PeerCore:
             **self.exchange.messages,
             Credit: self._on_credit,
             GroupReady: self._groups.on_ready,
-            OpReceipt: self._groups.on_receipt,
+            collectives.OpReceipt: self._groups.on_receipt,
             HostRecords: self.hosts.on_rows,
             HoldingsRecord: self.holdings.on_record,
         }
@@ -302,8 +296,8 @@ class PeerCore:
             REMOTE_MESSAGE_HANDLERS[type(message)](group, group.host_of[peer], message, now, out)
             if group.all_ranks_left:
                 self._groups.release(group, now, out)
-        elif isinstance(message, OpDone) and message.ask:
-            out.append(Send(peer, OpDone(gid=message.gid, upto=FINAL_WATERMARK)))
+        elif isinstance(message, collectives.OpDone) and message.ask:
+            out.append(Send(peer, collectives.OpDone(gid=message.gid, upto=FINAL_WATERMARK)))
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
         """Return whether the driver should store a chunk. Duplicates and unexpected chunks are declined."""
@@ -410,7 +404,7 @@ class PeerCore:
             return  # It came through the loopback port, which checks no keys.
         if isinstance(event, events.Received) and type(message) in self._message_handlers:
             self.peers.on_traffic(event.peer, now)
-            if isinstance(message, (Want, MessageWant)):
+            if isinstance(message, (collectives.Want, MessageWant)):
                 self.flow_control.on_want(event.peer, now, out)
             self._message_handlers[type(message)](event.peer, message, now, out)
             return

@@ -22,21 +22,12 @@ from frogzmq.base.types import Closable
 from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
 from frogzmq.fabric.runtime import directories, last_failure
 from frogzmq.fabric.wire import limits, local
-from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages import PROTOCOL, session
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.connections import PathCheckReply
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
-from frogzmq.fabric.wire.messages.session import (
-    Error,
-    LocalHello,
-    LocalWelcome,
-    PeerStopping,
-    Stop,
-    StopAnswer,
-    StopIfIdle,
-)
 
-ReplyT = TypeVar("ReplyT", LocalWelcome, PeekReply, PathCheckReply, StopAnswer)
+ReplyT = TypeVar("ReplyT", session.LocalWelcome, PeekReply, PathCheckReply, session.StopAnswer)
 
 ANSWER_TIMEOUT_S = 5.0  # a peer answers within milliseconds, but an overloaded machine may need seconds
 STOP_TIMEOUT_S = 10.0
@@ -53,10 +44,12 @@ class PeerUsage(NamedTuple):
     has_job_state: bool  # whether it has process groups or store keys, which other machines may still need
 
 
-def hello(protocol: int, torch_version: str = "") -> LocalHello:
+def hello(protocol: int, torch_version: str = "") -> session.LocalHello:
     """Return this process's first message to a peer. It is not validated, so it may name any protocol."""
     versions: dict[str, Any] = {"version": frogzmq.__version__, "python": platform.python_version()}
-    return LocalHello.model_construct(protocol=protocol, pid=os.getpid(), torch=torch_version, **versions)
+    return session.LocalHello.model_construct(
+        protocol=protocol, pid=os.getpid(), torch=torch_version, **versions
+    )
 
 
 class ControlConnection(Closable):
@@ -106,7 +99,7 @@ class ControlConnection(Closable):
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Ask the peer to stop, and wait until its process has exited."""
-        self._send(Stop())
+        self._send(session.Stop())
         self._await_exit(timeout_s)
 
     def stop_if_idle(self) -> bool:
@@ -116,8 +109,8 @@ class ControlConnection(Closable):
         rank of this release can start using that peer in between, because the peer refuses such ranks.
         """
         if self.protocol != PROTOCOL:
-            self._send(Stop())
-        elif not self._request(StopIfIdle(req=1), StopAnswer).stopping:
+            self._send(session.Stop())
+        elif not self._request(session.StopIfIdle(req=1), session.StopAnswer).stopping:
             return False
         self._await_exit(STOP_TIMEOUT_S)
         return True
@@ -133,12 +126,12 @@ class ControlConnection(Closable):
                 )
             time.sleep(0.02)
 
-    def _open(self) -> LocalWelcome:
+    def _open(self) -> session.LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
         self._socket = self._connect()
         try:
             self.pid = local_socket.credentials(self._socket).pid
-            return self._request(hello(self.protocol), LocalWelcome)
+            return self._request(hello(self.protocol), session.LocalWelcome)
         except BaseException:
             self._socket.close()
             raise
@@ -189,9 +182,9 @@ class ControlConnection(Closable):
             answer = self._decode(datagram)
             if isinstance(answer, reply_type):
                 return answer
-            if isinstance(answer, Error):
+            if isinstance(answer, session.Error):
                 raise from_code(answer.code, answer.text)
-            if isinstance(answer, PeerStopping):
+            if isinstance(answer, session.PeerStopping):
                 raise self._exit_error(answer.reason)
         raise self._timeout_error()
 
@@ -202,7 +195,7 @@ class ControlConnection(Closable):
         )
 
     def _decode(self, datagram: bytes) -> local.Datagram | None:
-        if self.protocol == PROTOCOL or datagram[0] != local.KINDS[LocalWelcome]:
+        if self.protocol == PROTOCOL or datagram[0] != local.KINDS[session.LocalWelcome]:
             return self._assembler.feed(datagram)
         # This is the `LocalWelcome` of another protocol. Read only the fields that every release has.
         try:
@@ -210,7 +203,7 @@ class ControlConnection(Closable):
             identity = {
                 name: fields["who"][name] for name in ("peer", "instance", "name", "endpoints", "version")
             }
-            return LocalWelcome.model_construct(
+            return session.LocalWelcome.model_construct(
                 protocol=self.protocol,
                 who=Identity(**identity),
                 pid=int(fields["pid"]),

@@ -14,16 +14,8 @@ from frogzmq.errors import DeadlineExceeded, FrogError
 from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.fabric.config import RESTARTED_VARIABLE
 from frogzmq.fleet.commands import EXIT_INTERRUPTED
-from frogzmq.fleet.local import restarts
+from frogzmq.fleet.local import processes, restarts
 from frogzmq.fleet.local.output import print_status
-from frogzmq.fleet.local.processes import (
-    POLL_INTERVAL_S,
-    TERMINATING_SIGNALS,
-    RankProcess,
-    RankProcesses,
-    Shutdown,
-    handle_signals,
-)
 from frogzmq.fleet.local.queries import member_pids, peer_snapshot, read_teams
 from frogzmq.fleet.local.trainings import Trainings
 from frogzmq.integrations.programs.hooks import HOOKS_VARIABLE
@@ -57,10 +49,12 @@ class MemberLauncher:
         self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if max_restarts else 0.0
         default_team = derive_job_name("team", qualify_job_name(job))
         self._policy = restarts.RestartPolicy(nproc, max_restarts, default_team)
-        self._ranks = RankProcesses(prefix_width=len(str(nproc - 1)), for_worker=for_worker)
+        self._ranks = processes.RankProcesses(prefix_width=len(str(nproc - 1)), for_worker=for_worker)
         self._for_worker = for_worker
         self._max_restarts = max_restarts
-        self._watched: dict[int, RankProcess] = {}  # by local rank, until the policy knows of the exit
+        self._watched: dict[
+            int, processes.RankProcess
+        ] = {}  # by local rank, until the policy knows of the exit
         self._pids: dict[int, set[int]] = {}  # by local rank
         self._queried_at = time.monotonic()
         self._silent_since = math.inf
@@ -68,19 +62,19 @@ class MemberLauncher:
     def run(self) -> int:
         """Run the members until all have ended, and return the exit code."""
         ranks = self._ranks
-        shutdown = Shutdown(ranks, self._find_members)
+        shutdown = processes.Shutdown(ranks, self._find_members)
         received: deque[int] = deque()
-        with handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
+        with processes.handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
             for rank in range(self._nproc):
                 self._start(rank, {})
             while not self._policy.is_over:
-                ranks.output.forward(POLL_INTERVAL_S)
+                ranks.output.forward(processes.POLL_INTERVAL_S)
                 self._report_exits(shutdown)
                 observed = self._query_peer()
                 while received:  # after the query, which can be slow, so that no restart follows a signal
                     signum = received.popleft()
                     shutdown.forward(signum)
-                    if signum in TERMINATING_SIGNALS:
+                    if signum in processes.TERMINATING_SIGNALS:
                         self._handle(restarts.Signaled())
                 if observed is not None:
                     self._handle(observed)
@@ -105,7 +99,7 @@ class MemberLauncher:
         self._ranks.note_members(member_pids(self._runtime))
         return True
 
-    def _name(self, rank_process: RankProcess) -> str:
+    def _name(self, rank_process: processes.RankProcess) -> str:
         """Name a process. A worker needs the rank to find the output of the one that has failed."""
         rank = f" (rank {rank_process.rank})" if self._for_worker and self._nproc > 1 else ""
         return f"Process {rank_process.process.pid}{rank} of team {self._job!r}"
@@ -116,7 +110,7 @@ class MemberLauncher:
         self._watched[rank] = started = self._ranks.all[-1]
         self._pids[rank] = {started.process.pid}
 
-    def _report_exits(self, shutdown: Shutdown) -> None:
+    def _report_exits(self, shutdown: processes.Shutdown) -> None:
         for rank, process in list(self._watched.items()):
             code = process.exit_code()
             if code is None:

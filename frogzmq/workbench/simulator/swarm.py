@@ -32,18 +32,8 @@ from frogzmq.fabric.core.gossip.members import (
 )
 from frogzmq.fabric.core.gossip.runtime import Notice
 from frogzmq.fabric.core.gossip.swim import Swim
+from frogzmq.fabric.wire.messages import membership
 from frogzmq.fabric.wire.messages.base import Control, Identity
-from frogzmq.fabric.wire.messages.membership import (
-    Alive,
-    AskCards,
-    Card,
-    Compare,
-    Compared,
-    News,
-    Probe,
-    ProbeBase,
-    Share,
-)
 from frogzmq.workbench.simulator.scenario import Links
 
 MESSAGE_OVERHEAD_BYTES = 110
@@ -59,13 +49,13 @@ EPOCH_MS = 1_700_000_000_000
 
 
 BASE_MESSAGE_BYTES: dict[type[Control], int] = {
-    Probe: 187,
-    Alive: 187,
-    News: 14,
-    Compare: 1124,
-    Compared: 1134,
-    AskCards: 16,
-    Card: 480,
+    membership.Probe: 187,
+    membership.Alive: 187,
+    membership.News: 14,
+    membership.Compare: 1124,
+    membership.Compared: 1134,
+    membership.AskCards: 16,
+    membership.Card: 480,
 }
 """The size of each message type in bytes, excluding its lists of updates or peers. The default is 60."""
 
@@ -73,10 +63,10 @@ BASE_MESSAGE_BYTES: dict[type[Control], int] = {
 def size_of(message: Control) -> int:
     """Estimate a message's size on the wire, including all overhead, without encoding it."""
     size = MESSAGE_OVERHEAD_BYTES + BASE_MESSAGE_BYTES.get(type(message), 60)
-    if isinstance(message, (ProbeBase, News, Share)):
+    if isinstance(message, (membership.ProbeBase, membership.News, membership.Share)):
         for update in message.rows:
             size += 62 + len(update[4])  # The fixed-size fields of an update, plus its reason text.
-    elif isinstance(message, AskCards):
+    elif isinstance(message, membership.AskCards):
         size += 19 * len(message.peers)
     return size
 

@@ -7,6 +7,7 @@ from collections import deque
 
 from frogzmq.base.types import Descriptor, PeerId, Role
 from frogzmq.errors import Mismatch
+from frogzmq.fabric.core import events
 from frogzmq.fabric.core.collectives.bandwidth import BandwidthMessage, GroupPlans
 from frogzmq.fabric.core.collectives.call_log import Call, CallLog
 from frogzmq.fabric.core.collectives.forming import GroupFormation
@@ -17,19 +18,6 @@ from frogzmq.fabric.core.collectives.stragglers import StragglerTracker
 from frogzmq.fabric.core.connections.flow_control import FlowControl
 from frogzmq.fabric.core.connections.sites import SiteFinder
 from frogzmq.fabric.core.effects import CloseGroup, CloseOp, Effect, Fail, Send
-from frogzmq.fabric.core.events import (
-    ChunkReceived,
-    MessageEvent,
-    PartReduced,
-    PieceReduced,
-    RankConsumed,
-    RankLeft,
-    RankPosted,
-    RankReady,
-    RankResultHashed,
-    ReferencesReceived,
-    ResultHashed,
-)
 from frogzmq.fabric.core.group_state import FINAL_WATERMARK, Failure, GroupState, machine_text
 from frogzmq.fabric.core.messages.messages import GroupMessages, PointToPointControl
 from frogzmq.fabric.core.settings import CoreSettings, Counters
@@ -119,7 +107,7 @@ class Group(GroupState):
         This requires a healthy group in which all open operations have `LocalPlan.can_defer_close`.
         """
         self.send_watermark_at = math.inf
-        self.deferred_events: list[RankPosted | RankLeft] = []
+        self.deferred_events: list[events.RankPosted | events.RankLeft] = []
         """Calls that wait for the machines to agree on new bandwidths, and the callers' later departures."""
         self.throttled: deque[tuple[Op, int]] = deque()
         """(operation, rank) for each of `LocalPlan.independent_ranks` that is held back for being ahead."""
@@ -132,7 +120,7 @@ class Group(GroupState):
         """Maps each rank that left or failed to the last operation that has its contribution."""
 
     # ------------------------------------------------------- events from local ranks
-    def on_rank_posted(self, event: RankPosted, now: float, out: list[Effect]) -> None:
+    def on_rank_posted(self, event: events.RankPosted, now: float, out: list[Effect]) -> None:
         """Handle a local rank's call of a collective operation."""
         rank = event.rank
         seq = event.seq
@@ -172,7 +160,7 @@ class Group(GroupState):
                 self._check_tag(seq, tag, host, out)
         self.update_op(op, now, out)
 
-    def _reject_post(self, event: RankPosted, out: list[Effect]) -> None:
+    def _reject_post(self, event: events.RankPosted, out: list[Effect]) -> None:
         """Reject an operation that was posted at or after the group's first failing operation."""
         assert self.first_failure is not None
         self.record_call(event.rank, event.seq)
@@ -201,10 +189,10 @@ class Group(GroupState):
         if seq >= self.next_seq_by_rank.get(rank, 1):
             self.next_seq_by_rank[rank] = seq + 1
 
-    def on_rank_ready(self, event: RankReady, now: float, out: list[Effect]) -> None:
+    def on_rank_ready(self, event: events.RankReady, now: float, out: list[Effect]) -> None:
         """Handle more of a local rank's contribution becoming readable."""
         for held in self.deferred_events:
-            if isinstance(held, RankPosted) and (held.rank, held.seq) == (event.rank, event.seq):
+            if isinstance(held, events.RankPosted) and (held.rank, held.seq) == (event.rank, event.seq):
                 held.ready_bytes = max(held.ready_bytes, event.ready_bytes)
                 return
         op = self.ops.get(event.seq)
@@ -212,35 +200,37 @@ class Group(GroupState):
             op.on_input_ready(event.rank, event.ready_bytes, now, out)
             self.update_op(op, now, out)
 
-    def on_part_reduced(self, event: PartReduced, now: float, out: list[Effect]) -> None:
+    def on_part_reduced(self, event: events.PartReduced, now: float, out: list[Effect]) -> None:
         """Handle a chunk of a local part that the driver has prepared for sending."""
         op = self.ops.get(event.seq)
         if op is not None:
             op.on_part_reduced(event.part, event.span, event.digest, now, out)
             self.update_op(op, now, out)
 
-    def on_piece_reduced(self, event: PieceReduced, now: float, out: list[Effect]) -> None:
+    def on_piece_reduced(self, event: events.PieceReduced, now: float, out: list[Effect]) -> None:
         """Handle a piece of the result that the driver has reduced."""
         op = self.ops.get(event.seq)
         if op is not None:
             op.on_piece_reduced(event.piece, event.digest, out)
             self.update_op(op, now, out)
 
-    def on_rank_consumed(self, event: RankConsumed | RankResultHashed, now: float, out: list[Effect]) -> None:
+    def on_rank_consumed(
+        self, event: events.RankConsumed | events.RankResultHashed, now: float, out: list[Effect]
+    ) -> None:
         """Handle a local rank having copied out its result."""
-        if isinstance(event, RankResultHashed) and self.receipts is not None:
+        if isinstance(event, events.RankResultHashed) and self.receipts is not None:
             self.receipts.on_rank_digest(event.rank, event.seq, event.root, now, out)
         op = self.ops.get(event.seq)
         if op is not None:
             op.unconsumed.discard(event.rank)
             self.update_op(op, now, out)
 
-    def on_result_hashed(self, event: ResultHashed, now: float, out: list[Effect]) -> None:
+    def on_result_hashed(self, event: events.ResultHashed, now: float, out: list[Effect]) -> None:
         """Handle the result digests that the driver computed for an operation's receipt."""
         if self.receipts is not None:
             self.receipts.on_result_hashed(event.seq, event.roots, now, out)
 
-    def on_message_event(self, event: MessageEvent, now: float, out: list[Effect]) -> None:
+    def on_message_event(self, event: events.MessageEvent, now: float, out: list[Effect]) -> None:
         self.messages.handle(event, now, out)
 
     def on_message(self, host: int, message: PointToPointControl, now: float, out: list[Effect]) -> None:
@@ -259,7 +249,7 @@ class Group(GroupState):
         waiting = self.deferred_events
         self.deferred_events = []
         for event in waiting:
-            if isinstance(event, RankPosted):
+            if isinstance(event, events.RankPosted):
                 self.on_rank_posted(event, now, out)
             else:
                 self._remove_local_rank(event, now, out)
@@ -295,14 +285,16 @@ class Group(GroupState):
             and any(self.local_ranks.values())
         )
 
-    def on_chunk(self, event: ChunkReceived | ReferencesReceived, now: float, out: list[Effect]) -> None:
+    def on_chunk(
+        self, event: events.ChunkReceived | events.ReferencesReceived, now: float, out: list[Effect]
+    ) -> None:
         """Handle a verified chunk, or the header of a sparse chunk or of one that `accepts` declined."""
         peer = event.peer
         header = event.header
         host = self.host_of.get(peer)
         if host is None:
             return
-        is_accepted = isinstance(event, ChunkReceived) and event.accepted
+        is_accepted = isinstance(event, events.ChunkReceived) and event.accepted
         if not is_accepted and not self.accepts(peer, header):
             self._check_tag(header.seq, header.descriptor, host, out)
             self.update_host_watermark(host, header.done, out)
@@ -328,7 +320,7 @@ class Group(GroupState):
             return  # The piggybacked watermark has just closed the operation.
         if op.plan is None:
             op.early_tags[host] = header.descriptor
-        if isinstance(event, ReferencesReceived):
+        if isinstance(event, events.ReferencesReceived):
             op.sparse_chunks.add(header[2:5])
             return
         op.on_chunk(header, now, out)
@@ -648,7 +640,7 @@ class Group(GroupState):
         )
         self.fail(seq, "Mismatch", text, now, out)
 
-    def on_rank_left(self, event: RankLeft, now: float, out: list[Effect]) -> None:
+    def on_rank_left(self, event: events.RankLeft, now: float, out: list[Effect]) -> None:
         """Handle a local rank that left or failed."""
         if event.rank not in self.hosts[self.my_host].ranks:
             return  # The rank joined with a conflicting member table and has already received an error.
@@ -664,7 +656,7 @@ class Group(GroupState):
             self._skip_intranode_ops(event.last_intranode_seq)
         self._remove_local_rank(event, now, out)
 
-    def _remove_local_rank(self, event: RankLeft, now: float, out: list[Effect]) -> None:
+    def _remove_local_rank(self, event: events.RankLeft, now: float, out: list[Effect]) -> None:
         """Remove a local rank from the group and notify the other machines."""
         rank = event.rank
         clean = event.clean

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from frogzmq.base.types import GroupId, PeerId
+from frogzmq.fabric.core import events
 from frogzmq.fabric.core.collectives.forming import GroupFormation
 from frogzmq.fabric.core.collectives.group import Group
 from frogzmq.fabric.core.collectives.status import summary_snapshot
@@ -15,15 +16,6 @@ from frogzmq.fabric.core.connections.flow_control import FlowControl
 from frogzmq.fabric.core.connections.sites import SiteFinder
 from frogzmq.fabric.core.connections.table import PeerTable
 from frogzmq.fabric.core.effects import CloseGroup, CloseMessage, CloseOp, Effect, Fail, Fault, Send
-from frogzmq.fabric.core.events import (
-    DistanceMeasured,
-    MessagePosted,
-    PeerDown,
-    RankJoined,
-    RankLeft,
-    RankPosted,
-    UplinkSample,
-)
 from frogzmq.fabric.core.group_state import FINAL_WATERMARK
 from frogzmq.fabric.core.settings import CoreSettings, Counters
 from frogzmq.fabric.wire.limits import clip
@@ -92,11 +84,11 @@ class GroupRegistry:
 
     def on_unknown_group(self, event: Any, out: list[Effect]) -> None:
         """Release the resources of a local rank's event whose group has failed and no longer exists."""
-        if isinstance(event, RankPosted):
+        if isinstance(event, events.RankPosted):
             out.append(CloseOp(event.gid, event.seq))  # Free the posted input.
-        elif isinstance(event, MessagePosted):
+        elif isinstance(event, events.MessagePosted):
             out.append(CloseMessage(event.key))
-        elif isinstance(event, RankLeft) and event.gid in self._aborted:
+        elif isinstance(event, events.RankLeft) and event.gid in self._aborted:
             self._aborted[event.gid].discard(event.rank)
             if not self._aborted[event.gid]:
                 del self._aborted[event.gid]
@@ -117,7 +109,7 @@ class GroupRegistry:
                 ):
                     closed_group.receipts.send_digests(closed_group.host_of[peer], message.seq, out)
 
-    def on_uplink_sample(self, event: UplinkSample, now: float, out: list[Effect]) -> None:
+    def on_uplink_sample(self, event: events.UplinkSample, now: float, out: list[Effect]) -> None:
         """Update the bandwidth estimate and pass it to every group."""
         self.uplink.sample(event.rate, now, saturated=event.saturated, paced=event.pacer_limited)
         # The estimate stays at 0 while all samples were limited by pacing to the configured bandwidth.
@@ -126,7 +118,7 @@ class GroupRegistry:
                 lambda group: group.plans.on_measurement(self.uplink.rate, now, out), now, out
             )
 
-    def on_distance_measured(self, _: DistanceMeasured, now: float, out: list[Effect]) -> None:
+    def on_distance_measured(self, _: events.DistanceMeasured, now: float, out: list[Effect]) -> None:
         self._for_each_group(lambda group: group.plans.refresh_sites(now, out), now, out)
 
     def site_peers(self) -> set[PeerId]:
@@ -140,7 +132,7 @@ class GroupRegistry:
         return peers
 
     # ------------------------------------------------------------------- formation
-    def on_rank_joined(self, event: RankJoined, now: float, out: list[Effect]) -> None:
+    def on_rank_joined(self, event: events.RankJoined, now: float, out: list[Effect]) -> None:
         """Handle a local rank's request to join a group, and create the group if it is the first rank."""
         join = event.join
         gid = GroupId(bytes.fromhex(join.gid))
@@ -244,7 +236,7 @@ class GroupRegistry:
         )
         self._for_each_group(notify, now, out)
 
-    def peer_down(self, event: PeerDown, now: float, out: list[Effect]) -> None:
+    def peer_down(self, event: events.PeerDown, now: float, out: list[Effect]) -> None:
         """Handle a failed or unreachable machine in every group that it belongs to."""
         self.last_chunk_at.pop(event.peer, None)
         identity = self.peers.identity_of(event.peer) if self.peers.is_up_or_connecting(event.peer) else None

@@ -35,25 +35,9 @@ from frogzmq.fabric.core.gossip.members import (
     start_ms,
 )
 from frogzmq.fabric.core.gossip.runtime import MemberDeparted, MemberJoined, Notice, Runtime
+from frogzmq.fabric.wire.messages import membership
 from frogzmq.fabric.wire.messages.base import Control, Identity
 from frogzmq.fabric.wire.messages.connections import Hello
-from frogzmq.fabric.wire.messages.membership import (
-    Alive,
-    AskCards,
-    Card,
-    CloseLink,
-    Compare,
-    Compared,
-    Digests,
-    GossipControl,
-    News,
-    Probe,
-    ProbeBase,
-    ProbedFor,
-    ProbeFor,
-    Share,
-    TableId,
-)
 
 
 class Swim:
@@ -68,18 +52,18 @@ class Swim:
         self.anti_entropy = AntiEntropy(self.runtime, lambda: self.members.monitored)
         self.anti_entropy.add(self.table)
         self.detector = FailureDetector(self.runtime, self.dissemination, self.anti_entropy)
-        self._handlers: dict[type[GossipControl], Callable[[PeerId, Any, float], None]] = {
-            Probe: self._on_probe,
-            Alive: self._on_alive,
-            News: self._on_news,
-            ProbeFor: self.detector.on_probe_for,
-            ProbedFor: self.detector.on_probed_for,
-            Compare: self.anti_entropy.on_compare,
-            Compared: self.anti_entropy.on_compared,
-            Digests: self.anti_entropy.on_digests,
-            Share: self.table.on_share,
-            AskCards: self.dissemination.on_ask_cards,
-            Card: self.dissemination.on_card,
+        self._handlers: dict[type[membership.GossipControl], Callable[[PeerId, Any, float], None]] = {
+            membership.Probe: self._on_probe,
+            membership.Alive: self._on_alive,
+            membership.News: self._on_news,
+            membership.ProbeFor: self.detector.on_probe_for,
+            membership.ProbedFor: self.detector.on_probed_for,
+            membership.Compare: self.anti_entropy.on_compare,
+            membership.Compared: self.anti_entropy.on_compared,
+            membership.Digests: self.anti_entropy.on_digests,
+            membership.Share: self.table.on_share,
+            membership.AskCards: self.dissemination.on_ask_cards,
+            membership.Card: self.dissemination.on_card,
         }
 
     def start(self, now: float) -> None:
@@ -89,13 +73,13 @@ class Swim:
         if self.table.idle and self.members.gone:
             self.table.start(now)
 
-    def receive(self, source: PeerId, message: GossipControl, now: float) -> None:
+    def receive(self, source: PeerId, message: membership.GossipControl, now: float) -> None:
         """Handle a message from another member."""
         self._handlers[type(message)](source, message, now)
         self.detector.on_message(source, now)
         if source in self.dissemination.suspects:
             self.dissemination.clear_suspicion(source)
-        if isinstance(message, Probe):
+        if isinstance(message, membership.Probe):
             # This comes last, so that the message does not count as the answer to the new probe.
             self.detector.probe_early(now)
         if self.detector.idle or self.table.idle:
@@ -111,7 +95,7 @@ class Swim:
         is_new = who.peer not in self.members.records or self.members.is_gone(who.peer)
         self.dissemination.on_connected(who, incarnation, now)
         if is_new:
-            self.anti_entropy.compare(who.peer, TableId.MEMBERS, now)
+            self.anti_entropy.compare(who.peer, membership.TableId.MEMBERS, now)
         self.start(now)
 
     def on_link_lost(self, peer: PeerId, reason: str, now: float) -> None:
@@ -138,19 +122,19 @@ class Swim:
         runtime.notices = []
         return out, notices
 
-    def _on_probe(self, source: PeerId, message: Probe, now: float) -> None:
+    def _on_probe(self, source: PeerId, message: membership.Probe, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_probe(source, message, now)
         self.anti_entropy.check_digests(source, message.digests, now)
 
-    def _on_alive(self, source: PeerId, message: Alive, now: float) -> None:
+    def _on_alive(self, source: PeerId, message: membership.Alive, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_alive(source, message, now)
         if message.nonce == RECONNECT_NONCE:
-            self.anti_entropy.compare(source, TableId.MEMBERS, now)
+            self.anti_entropy.compare(source, membership.TableId.MEMBERS, now)
         self.anti_entropy.check_digests(source, message.digests, now)
 
-    def _on_news(self, source: PeerId, message: News | ProbeBase, now: float) -> None:
+    def _on_news(self, source: PeerId, message: membership.News | membership.ProbeBase, now: float) -> None:
         self.dissemination.apply_all(message.rows, source, now)
         for peer, _, status, _, _ in message.rows:
             # If this peer monitors the suspect, probe it. The probe carries the suspicion for it to refute.
@@ -259,11 +243,11 @@ class Membership:
     def received(self, event: Received | LinkReceived, now: float, out: list[Effect]) -> None:
         """Handle a message from another member, received on either an inbound or an outbound connection."""
         message = event.message
-        assert isinstance(message, GossipControl)
+        assert isinstance(message, membership.GossipControl)
         peer = event.peer if isinstance(event, Received) else self.peers.peer_at(event.endpoint)
         if peer is None:
             return
-        if isinstance(message, CloseLink):
+        if isinstance(message, membership.CloseLink):
             self._on_close_link(peer, event, out)
             return
         if isinstance(event, Received) and not self.peers.is_up(peer):
@@ -334,8 +318,8 @@ class Membership:
     def _on_notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, MemberJoined):
             # The member's records were rejected while it was unknown or dead.
-            self.anti_entropy.retry(TableId.JOBS)
-            self.anti_entropy.retry(TableId.HOLDINGS)
+            self.anti_entropy.retry(membership.TableId.JOBS)
+            self.anti_entropy.retry(membership.TableId.HOLDINGS)
             if notice.peer in self.members.monitored:
                 self._connect(notice.peer, now, out)
         elif isinstance(notice, MemberDeparted):
@@ -372,7 +356,7 @@ class Membership:
         self._queued = {peer: item for peer, item in self._queued.items() if now - item[0] <= QUEUE_TIMEOUT_S}
         for peer, opened in self._opened_at.items():
             if self._is_link_unneeded(peer) and now - opened > LINGER_S:
-                out.append(Send(peer, CloseLink(agreed=False)))
+                out.append(Send(peer, membership.CloseLink(agreed=False)))
         self._sweep_at = now + SWEEP_INTERVAL_S if self._opened_at or self.members.monitored else math.inf
 
     def _is_link_unneeded(self, peer: PeerId) -> bool:
@@ -383,7 +367,7 @@ class Membership:
     def _on_close_link(self, peer: PeerId, event: Received | LinkReceived, out: list[Effect]) -> None:
         if self._is_link_unneeded(peer):
             if isinstance(event, Received):
-                out.append(ReplyOn(event.route, CloseLink(agreed=True)))
+                out.append(ReplyOn(event.route, membership.CloseLink(agreed=True)))
             self._opened_at.pop(peer, None)
             out.extend(self.peers.release(peer))
         elif isinstance(event, LinkReceived):

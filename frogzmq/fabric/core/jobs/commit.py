@@ -20,27 +20,20 @@ from frogzmq.fabric.core.effects import Effect, Send
 from frogzmq.fabric.core.jobs.directory import JobDirectory
 from frogzmq.fabric.core.jobs.participants import LocalParticipant
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.messages.jobs import (
-    Participant,
-    ParticipantState,
-    RoundDecide,
-    RoundParticipant,
-    RoundPropose,
-    RoundVote,
-)
+from frogzmq.fabric.wire.messages import jobs
 
 RETRANSMIT_INTERVAL_S = 1.0  # for proposals and votes
 VOTE_TIMEOUT_S = 8.0  # how long the coordinator waits for all votes
 
 # (machine, participant) for the participants that could start a round
-Candidates = list[tuple[PeerId, Participant]]
+Candidates = list[tuple[PeerId, jobs.Participant]]
 
 
 @dataclass(slots=True)
 class Proposal:
     """A round that this machine has proposed as coordinator, and the yes votes received so far."""
 
-    message: RoundPropose
+    message: jobs.RoundPropose
     deadline: float
     retransmit_at: float
     yes_votes: set[PeerId] = field(default_factory=set)
@@ -50,14 +43,14 @@ class Proposal:
 class Promise:
     """A proposed round that this machine has voted for. The ``coordinator`` makes the decision."""
 
-    message: RoundPropose
+    message: jobs.RoundPropose
     coordinator: PeerId
     retransmit_at: float
     # Captured at the time of the vote, because a participant may have left by the time that the round starts.
-    participants: list[RoundParticipant]
+    participants: list[jobs.RoundParticipant]
 
 
-def participants_on(message: RoundPropose, peer: PeerId) -> dict[int, int]:
+def participants_on(message: jobs.RoundPropose, peer: PeerId) -> dict[int, int]:
     """Return the ids of a round's participants on one machine, by node rank."""
     entries = enumerate(message.participants)
     return {node_rank: id_ for node_rank, (index, id_, _) in entries if message.peers[index] == peer}
@@ -113,7 +106,7 @@ class TwoPhaseCommit:
         for promise in self.promises.values():
             if now >= promise.retransmit_at and promise.coordinator != self._id:
                 promise.retransmit_at = now + RETRANSMIT_INTERVAL_S
-                vote = RoundVote(job=promise.message.job, round=promise.message.round, yes=True, text="")
+                vote = jobs.RoundVote(job=promise.message.job, round=promise.message.round, yes=True, text="")
                 out.append(Send(promise.coordinator, vote))
 
     def peer_down(self, peer: PeerId, now: float, out: list[Effect]) -> None:
@@ -130,7 +123,7 @@ class TwoPhaseCommit:
         peers = list(dict.fromkeys(peer for peer, _ in order))
         entries = [(peers.index(peer), participant.id, participant.num_ranks) for peer, participant in order]
         round_id = blake3(seed, derive_key_context="frogzmq 2026 v1 round").hexdigest(16)
-        message = RoundPropose(job=job, round=round_id, peers=peers, participants=entries)
+        message = jobs.RoundPropose(job=job, round=round_id, peers=peers, participants=entries)
         if len(peers) > limits.ROUND_PEERS or self._objection(message):
             return False
         self._proposals[message.round] = Proposal(message, now + VOTE_TIMEOUT_S, now + RETRANSMIT_INTERVAL_S)
@@ -138,13 +131,13 @@ class TwoPhaseCommit:
         self.on_propose(self._id, message, now, out)
         return True
 
-    def on_vote(self, voter: PeerId, vote: RoundVote, now: float, out: list[Effect]) -> None:
+    def on_vote(self, voter: PeerId, vote: jobs.RoundVote, now: float, out: list[Effect]) -> None:
         """Count a vote. A yes vote that arrives after the decision is answered with that decision."""
         proposal = self._proposals.get(vote.round)
         if proposal is None:
             if vote.yes:
                 commit = vote.round in self._running_rounds
-                out.append(Send(voter, RoundDecide(job=vote.job, round=vote.round, commit=commit)))
+                out.append(Send(voter, jobs.RoundDecide(job=vote.job, round=vote.round, commit=commit)))
         elif not vote.yes:
             self._decide(proposal, False, now, out)
         elif voter in proposal.message.peers:
@@ -155,14 +148,14 @@ class TwoPhaseCommit:
     def _decide(self, proposal: Proposal, commit: bool, now: float, out: list[Effect]) -> None:
         message = proposal.message
         del self._proposals[message.round]
-        decision = RoundDecide(job=message.job, round=message.round, commit=commit)
+        decision = jobs.RoundDecide(job=message.job, round=message.round, commit=commit)
         out.extend(Send(peer, decision) for peer in message.peers if peer != self._id)
         self.on_decide(self._id, decision, now, out)
 
     # ------------------------------------------------------- every machine in the round
-    def on_propose(self, peer: PeerId, message: RoundPropose, now: float, out: list[Effect]) -> None:
+    def on_propose(self, peer: PeerId, message: jobs.RoundPropose, now: float, out: list[Effect]) -> None:
         reason = "" if message.round in self._running_rounds else self._objection(message)
-        vote = RoundVote(job=message.job, round=message.round, yes=not reason, text=reason)
+        vote = jobs.RoundVote(job=message.job, round=message.round, yes=not reason, text=reason)
         if not reason and message.round not in self._running_rounds:
             self.promises[message.round] = Promise(
                 message, peer, now + RETRANSMIT_INTERVAL_S, self._round_participants(message)
@@ -174,12 +167,12 @@ class TwoPhaseCommit:
         else:
             out.append(Send(peer, vote))
 
-    def _included_participants(self, message: RoundPropose) -> list[LocalParticipant]:
+    def _included_participants(self, message: jobs.RoundPropose) -> list[LocalParticipant]:
         """Return the local participants that a proposal includes."""
         ids = set(participants_on(message, self._id).values())
         return [participant for participant in self._participants.values() if participant.id in ids]
 
-    def _objection(self, message: RoundPropose) -> str:
+    def _objection(self, message: jobs.RoundPropose) -> str:
         """Return the reason why this machine votes against a proposal, or an empty string to vote for it."""
         name = self._peers.me.name
         rows = self._directory.eligible_records(message.job)
@@ -189,7 +182,7 @@ class TwoPhaseCommit:
             peer = message.peers[index]
             entries = rows[peer].participants if peer in rows else []
             states = [entry.state for entry in entries if entry.id == participant_id]
-            if not states or states[0] != ParticipantState.WAITING:
+            if not states or states[0] != jobs.ParticipantState.WAITING:
                 return f"{name} does not know yet that {self._peers.name_of(peer)} is waiting"
             if peer != self._id and not self._peers.is_up(peer):
                 return f"{name} cannot reach {self._peers.name_of(peer)} yet"
@@ -201,7 +194,7 @@ class TwoPhaseCommit:
             return f"{name} is already committed to another round"
         return ""
 
-    def _round_participants(self, message: RoundPropose) -> list[RoundParticipant]:
+    def _round_participants(self, message: jobs.RoundPropose) -> list[jobs.RoundParticipant]:
         """Build the list of a round's participants that is sent to the local processes."""
         entries = self._directory.participants(message.job)
         listed = {(machine.peer, entry.id): (machine, entry.pid) for machine, entry in entries}
@@ -210,13 +203,13 @@ class TwoPhaseCommit:
             machine, pid = listed[message.peers[index], participant_id]
             address = machine.endpoints[0] if machine.endpoints else machine.local_endpoint
             participants.append(
-                RoundParticipant(
+                jobs.RoundParticipant(
                     peer=machine.peer, name=machine.name, address=address, num_ranks=num_ranks, pid=pid
                 )
             )
         return participants
 
-    def on_decide(self, peer: PeerId, decision: RoundDecide, now: float, out: list[Effect]) -> None:
+    def on_decide(self, peer: PeerId, decision: jobs.RoundDecide, now: float, out: list[Effect]) -> None:
         promise = self.promises.get(decision.round)
         if promise is not None and promise.coordinator == peer:
             self._resolve(promise, decision.commit, now, out)

@@ -35,26 +35,9 @@ from frogzmq.fabric.core.jobs.participants import (
 )
 from frogzmq.fabric.core.jobs.stopping import StopRelay
 from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.messages import jobs
 from frogzmq.fabric.wire.messages.base import Control, Identity
 from frogzmq.fabric.wire.messages.heartbeats import LoadingSamples, SendHeartbeat, TeamHeartbeat
-from frogzmq.fabric.wire.messages.jobs import (
-    JobClose,
-    JobCloseNotice,
-    JobFailed,
-    JobFormed,
-    JobJoin,
-    JobLeave,
-    JobNote,
-    JobRecordMessage,
-    JobStatusReply,
-    JobStatusRequest,
-    Participant,
-    ParticipantGone,
-    ParticipantState,
-    RoundDecide,
-    RoundPropose,
-    RoundVote,
-)
 from frogzmq.fabric.wire.messages.key_value import (
     KeyValueOutcome,
     KeyValueReply,
@@ -78,7 +61,7 @@ PUSH_FANOUT = 32
 class Round:
     """A round that has started and still has participants."""
 
-    message: RoundPropose
+    message: jobs.RoundPropose
     store: KeyValueStore
     conns: dict[int, ConnId] = field(default_factory=dict)  # the local processes, by node rank
     departed: dict[int, bool] = field(default_factory=dict)  # by node rank: whether the process left cleanly
@@ -92,8 +75,8 @@ class Round:
         return any(node_rank not in self.departed for node_rank in participants_on(self.message, peer))
 
     def record_departures(
-        self, peer: PeerId, row: JobRecordMessage | None, reason: str = ""
-    ) -> list[ParticipantGone]:
+        self, peer: PeerId, row: jobs.JobRecordMessage | None, reason: str = ""
+    ) -> list[jobs.ParticipantGone]:
         """Record which of a machine's participants have left, and return a notification for each new one.
 
         ``row`` is the machine's job record, or None if the machine itself was lost because of ``reason``.
@@ -106,10 +89,12 @@ class Round:
             participant = participants.get(participant_id)
             if node_rank in self.departed or (participant and participant.state in ACTIVE_STATES):
                 continue
-            clean = participant is not None and participant.state == ParticipantState.LEFT
+            clean = participant is not None and participant.state == jobs.ParticipantState.LEFT
             self.departed[node_rank] = clean
             text = participant.text if participant is not None else reason or "it has left the job"
-            notifications.append(ParticipantGone(node_rank=node_rank, clean=clean, text=limits.clip(text)))
+            notifications.append(
+                jobs.ParticipantGone(node_rank=node_rank, clean=clean, text=limits.clip(text))
+            )
         return notifications
 
 
@@ -176,7 +161,7 @@ class Jobs:
         self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured_identity)
         self.stops = StopRelay(self.directory, self.peers, self.participants, add_peer)
         # By job: the local processes that have left a round that is still running or being decided.
-        self.departed: dict[str, list[Participant]] = {}
+        self.departed: dict[str, list[jobs.Participant]] = {}
         self.rounds: dict[str, Round] = {}
         self.commit = TwoPhaseCommit(
             self.directory, self.peers, self.participants, self.rounds, self._start_round, self._retry_round
@@ -197,10 +182,10 @@ class Jobs:
             JobClosed: self._on_disconnect,
         }
         self._requests: dict[type, Callable[[JobRequestReceived, Any, float, list[Effect]], None]] = {
-            JobJoin: self._on_join,
-            JobLeave: self._on_leave,
-            JobStatusRequest: self._on_waiting_query,
-            JobClose: self._on_close,
+            jobs.JobJoin: self._on_join,
+            jobs.JobLeave: self._on_leave,
+            jobs.JobStatusRequest: self._on_waiting_query,
+            jobs.JobClose: self._on_close,
             KeyValueRequest: self._on_local_key_value,
             SendHeartbeat: self._on_local_heartbeat,
             LoadingSamples: self.teams.on_loading_samples,
@@ -208,10 +193,10 @@ class Jobs:
             WorkerStopRequest: self.stops.on_worker_request,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
-            JobRecordMessage: self._on_row,
-            RoundPropose: self.commit.on_propose,
-            RoundVote: self.commit.on_vote,
-            RoundDecide: self.commit.on_decide,
+            jobs.JobRecordMessage: self._on_row,
+            jobs.RoundPropose: self.commit.on_propose,
+            jobs.RoundVote: self.commit.on_vote,
+            jobs.RoundDecide: self.commit.on_decide,
             RemoteKeyValueRequest: self._on_remote_key_value,
             RemoteKeyValueReply: self._on_key_value_reply,
             TeamHeartbeat: self.teams.on_remote_heartbeat,
@@ -234,14 +219,14 @@ class Jobs:
         self._requests[type(event.message)](event, event.message, now, out)
         self._update_deadline()
 
-    def _on_join(self, event: JobRequestReceived, join: JobJoin, now: float, out: list[Effect]) -> None:
+    def _on_join(self, event: JobRequestReceived, join: jobs.JobJoin, now: float, out: list[Effect]) -> None:
         previous_job = self._remove(event.conn, False, "it is joining a new round", now, out)
         if previous_job not in ("", join.job):
             self._publish(previous_job, now, out)
             self._maybe_propose(previous_job, now, out)
         error_text = self._validate_join(join)
         if error_text:
-            out.append(SendToProcess(event.conn, JobFailed(code="ConfigError", text=error_text)))
+            out.append(SendToProcess(event.conn, jobs.JobFailed(code="ConfigError", text=error_text)))
             if previous_job == join.job:
                 self._publish(join.job, now, out)
             return
@@ -251,7 +236,7 @@ class Jobs:
         )
         participant.deadline = now + join.timeout_s
         if join.member:
-            participant.state = ParticipantState.MEMBER
+            participant.state = jobs.ParticipantState.MEMBER
         if any(map(closed_participant_ids, self.directory.eligible_records(join.job).values())):
             participant.ignore_close_until = now + CLOSE_TIMEOUT_S
         self.participants[event.conn] = participant
@@ -260,7 +245,7 @@ class Jobs:
             self._connect_to_owner(row, now, out)
         self._maybe_propose(join.job, now, out)
 
-    def _validate_join(self, join: JobJoin) -> str:
+    def _validate_join(self, join: jobs.JobJoin) -> str:
         """Return an error message if a join request is invalid, or an empty string if it is valid."""
         num_local = len(self._local_participants(join.job))
         if num_local + len(self.departed.get(join.job, ())) >= limits.PARTICIPANTS:
@@ -277,7 +262,9 @@ class Jobs:
             )
         return ""
 
-    def _on_leave(self, event: JobRequestReceived, leave: JobLeave, now: float, out: list[Effect]) -> None:
+    def _on_leave(
+        self, event: JobRequestReceived, leave: jobs.JobLeave, now: float, out: list[Effect]
+    ) -> None:
         self._depart(event.conn, leave.clean, leave.reason, now, out)
 
     def _on_disconnect(self, event: JobClosed, now: float, out: list[Effect]) -> None:
@@ -307,7 +294,7 @@ class Jobs:
         return participant.join.job
 
     def _on_waiting_query(
-        self, event: JobRequestReceived, query: JobStatusRequest, now: float, out: list[Effect]
+        self, event: JobRequestReceived, query: jobs.JobStatusRequest, now: float, out: list[Effect]
     ) -> None:
         """Reply with the number of waiting participants that would fit into the caller's job."""
         participant = self.participants.get(event.conn)
@@ -318,7 +305,7 @@ class Jobs:
             free_slots = participant.join.max_size - len(round_.message.participants) + len(round_.departed)
             waiting = min(max(0, free_slots), len(self._candidates(participant)))
         out.append(
-            SendToProcess(event.conn, JobStatusReply(req=query.req, waiting=waiting, team=team_running))
+            SendToProcess(event.conn, jobs.JobStatusReply(req=query.req, waiting=waiting, team=team_running))
         )
 
     def _on_local_heartbeat(
@@ -328,19 +315,21 @@ class Jobs:
         if participant is not None and participant.join.member:
             self.teams.on_local_heartbeat(participant, request.beat, now, out)
 
-    def _on_close(self, event: JobRequestReceived, close: JobClose, now: float, out: list[Effect]) -> None:
+    def _on_close(
+        self, event: JobRequestReceived, close: jobs.JobClose, now: float, out: list[Effect]
+    ) -> None:
         """Close a job, so that none of its current participants, on any machine, starts another round."""
         job = close.job
         participant = self.participants.get(event.conn)
-        placeholders = list[Participant]()
+        placeholders = list[jobs.Participant]()
         # Other machines learn that a job is closed from a participant's `closed` flag. If the caller has
         # already left the job, publish a placeholder participant that carries the flag.
         if participant is None or participant.join.job != job:
             self._last_participant_id += 1
-            fields = {"id": self._last_participant_id, "pid": event.pid, "state": ParticipantState.LEFT}
+            fields = {"id": self._last_participant_id, "pid": event.pid, "state": jobs.ParticipantState.LEFT}
             sizes = {"num_ranks": 1, "node_rank": -1, "min_size": 0, "max_size": 0}
             others = {"closed": True, "round": "", "waited_s": 0.0, "text": ""}
-            placeholders = [Participant.model_validate(fields | sizes | others)]
+            placeholders = [jobs.Participant.model_validate(fields | sizes | others)]
         text = f"Process {event.pid} on {self.peers.me.name} closed job {job!r}: {close.reason}"
         self._close_job(job, text, now, out, event.conn, *placeholders)
 
@@ -360,7 +349,7 @@ class Jobs:
     def _local_participants(self, job: str) -> list[LocalParticipant]:
         return [participant for participant in self.participants.values() if participant.join.job == job]
 
-    def _publish(self, job: str, now: float, out: list[Effect], *extra: Participant) -> None:
+    def _publish(self, job: str, now: float, out: list[Effect], *extra: jobs.Participant) -> None:
         """Publish this machine's record of a job to the connected peers.
 
         The ``extra`` participants are listed in this version of the record, but not in later ones.
@@ -376,7 +365,7 @@ class Jobs:
         out.extend(Send(peer, row) for peer in neighbors)
         self._update_rounds(job, self.id, now, out)
 
-    def _on_row(self, peer: PeerId, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
+    def _on_row(self, peer: PeerId, row: jobs.JobRecordMessage, now: float, out: list[Effect]) -> None:
         previous_row = self.directory.eligible_records(row.job).get(row.who.peer)
         outcome = self.directory.merge(row, now)
         self.directory.report_overflow(now, out)
@@ -401,7 +390,7 @@ class Jobs:
             round_.message.job == job and round_.has_participant_on(peer) for round_ in self.rounds.values()
         )
 
-    def _connect_to_owner(self, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
+    def _connect_to_owner(self, row: jobs.JobRecordMessage, now: float, out: list[Effect]) -> None:
         """Connect to the machine that owns ``row``, if a local process is in the same job.
 
         That machine must be authorized, have a waiting participant or a team member, and not deny this one.
@@ -410,7 +399,7 @@ class Jobs:
         if row.who.peer == self.id or not is_allowed or not self._local_participants(row.job):
             return
         if any(
-            participant.state in (ParticipantState.WAITING, ParticipantState.MEMBER)
+            participant.state in (jobs.ParticipantState.WAITING, jobs.ParticipantState.MEMBER)
             for participant in row.participants
         ):
             self.add_peer(row.who, now, out)
@@ -452,7 +441,7 @@ class Jobs:
             return []
         candidates = []
         for machine, participant in self.directory.participants(local_participant.join.job):
-            is_waiting = participant.state == ParticipantState.WAITING and not participant.closed
+            is_waiting = participant.state == jobs.ParticipantState.WAITING and not participant.closed
             is_reachable = machine.peer == self.id or self.peers.is_up(machine.peer)
             if is_waiting and is_reachable and local_participant.requests_same_job_size(participant):
                 candidates.append((machine.peer, participant))
@@ -461,9 +450,9 @@ class Jobs:
     def _is_on_standby(self, local_participant: LocalParticipant) -> bool:
         """Return whether a local participant is waiting on standby because the job has no free slot."""
         participants = self.directory.participants(local_participant.join.job)
-        running = sum(participant.state == ParticipantState.RUNNING for _, participant in participants)
+        running = sum(participant.state == jobs.ParticipantState.RUNNING for _, participant in participants)
         return (
-            local_participant.state == ParticipantState.WAITING
+            local_participant.state == jobs.ParticipantState.WAITING
             and local_participant.join.standby
             and running >= local_participant.join.max_size
         )
@@ -479,7 +468,7 @@ class Jobs:
         now: float,
         out: list[Effect],
         closed_by: ConnId | None = None,
-        *extra: Participant,
+        *extra: jobs.Participant,
     ) -> None:
         """Mark a job's local participants as closed, and publish the updated record.
 
@@ -492,7 +481,7 @@ class Jobs:
             participant.closed = True
             on_standby = self._is_on_standby(participant) and not participant.ignore_close_until
             if participant.conn != closed_by:
-                notice = JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason))
+                notice = jobs.JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason))
                 out.append(SendToProcess(participant.conn, notice))
         self._publish(job, now, out, *extra)
 
@@ -529,7 +518,9 @@ class Jobs:
                     f"but process {participant.pid} on {self.peers.me.name} also requested it. Give each "
                     "process a different one, or omit it to have it assigned automatically."
                 )
-                out.append(SendToProcess(participant.conn, JobFailed(code="DuplicateIdentity", text=text)))
+                out.append(
+                    SendToProcess(participant.conn, jobs.JobFailed(code="DuplicateIdentity", text=text))
+                )
                 del self.participants[participant.conn]
                 self._publish(job, now, out)
 
@@ -543,7 +534,7 @@ class Jobs:
         local_waiting = [
             participant
             for participant in self._unclosed_participants(job)
-            if participant.state == ParticipantState.WAITING
+            if participant.state == jobs.ParticipantState.WAITING
         ]
         if not local_waiting:
             self._last_change.pop(job, None)
@@ -562,7 +553,7 @@ class Jobs:
         running = {
             (machine.peer, participant.id)
             for machine, participant in participants
-            if participant.state == ParticipantState.RUNNING
+            if participant.state == jobs.ParticipantState.RUNNING
         }
         present = frozenset(running | {(peer, participant.id) for peer, participant in waiting})
         if self._last_change.get(job, (None,))[0] != present:
@@ -604,12 +595,12 @@ class Jobs:
         for node_rank, participant_id in participants_on(message, self.id).items():
             participant = local.get(participant_id)
             if participant is not None:
-                participant.state = ParticipantState.RUNNING
+                participant.state = jobs.ParticipantState.RUNNING
                 participant.round = message.round
                 # The previous run's processes have all left, so a later request to close refers to this run.
                 participant.ignore_close_until = 0.0
                 round_.conns[node_rank] = participant.conn
-                formed = JobFormed(
+                formed = jobs.JobFormed(
                     round=message.round, node_rank=node_rank, participants=promise.participants
                 )
                 out.append(SendToProcess(participant.conn, formed))
@@ -733,7 +724,7 @@ class Jobs:
         text = waiting_status_text(participant, self.directory, self.peers, timed_out=timed_out)
         if timed_out:
             text = f"The job did not start within {participant.join.timeout_s:g} s. {text}"
-            out.append(SendToProcess(participant.conn, JobFailed(code="DeadlineExceeded", text=text)))
+            out.append(SendToProcess(participant.conn, jobs.JobFailed(code="DeadlineExceeded", text=text)))
             self._depart(participant.conn, False, "it timed out waiting for the job to start", now, out)
         # The job's team turned out to be running while this launcher waited, so propose a round for it alone.
         elif self.teams.is_running(participant.join.team):
@@ -741,7 +732,7 @@ class Jobs:
             self._recheck_at[participant.join.job] = now
         else:
             participant.next_note_at = now + NOTE_INTERVAL_S
-            out.append(SendToProcess(participant.conn, JobNote(text=text)))
+            out.append(SendToProcess(participant.conn, jobs.JobNote(text=text)))
 
     def _update_deadline(self) -> None:
         """Recompute ``deadline``. It is cached because the driver reads it after every event."""

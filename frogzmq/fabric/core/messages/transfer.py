@@ -13,17 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from frogzmq.base.types import Digest, PeerId, Role
+from frogzmq.fabric.core import effects
 from frogzmq.fabric.core.connections.flow_control import FlowControl
-from frogzmq.fabric.core.effects import (
-    CloseMessage,
-    Effect,
-    FailMessage,
-    HashMessage,
-    OpenMessage,
-    RequestPayload,
-    Send,
-    SendChunk,
-)
 from frogzmq.fabric.core.events import MessageKey
 from frogzmq.fabric.core.group_state import GroupState
 from frogzmq.fabric.core.messages.matching import RankMessage
@@ -105,9 +96,9 @@ class MessagePairs:
     def messages(self) -> list[RankMessage]:
         return [message for pair in self.pairs.values() for message in pair.messages.values()]
 
-    def send_control(self, rank: int, control: Control, out: list[Effect]) -> None:
+    def send_control(self, rank: int, control: Control, out: list[effects.Effect]) -> None:
         """Send a control message to the machine that hosts `rank`."""
-        out.append(Send(self.peer(rank), control))
+        out.append(effects.Send(self.peer(rank), control))
 
 
 # ----------------------------------------------------------------------------------------------------
@@ -129,7 +120,7 @@ MAX_RETRANSMIT_MESSAGES = 64
 class MessageSender(MessagePairs):
     """Sends a group's messages from local ranks to other machines."""
 
-    def send(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def send(self, message: RankMessage, now: float, out: list[effects.Effect]) -> None:
         """Push a new message eagerly if possible, or else offer it to the receiver."""
         key = message.key
         pair = self.pair(key.src, key.dst)
@@ -142,14 +133,14 @@ class MessageSender(MessagePairs):
         if pair.deadline == float("inf"):
             self._schedule_ack_request(pair, now)
 
-    def on_progress(self, message: RankMessage, out: list[Effect]) -> None:
+    def on_progress(self, message: RankMessage, out: list[effects.Effect]) -> None:
         """Send what can be sent after the local rank has written more of a message."""
         if message.cleared_to_send:
             self._hash_ready_chunks(message, out)
         else:
             self._try_send_eagerly(message, self.pair(message.key.src, message.key.dst), out)
 
-    def _try_send_eagerly(self, message: RankMessage, pair: RankPair, out: list[Effect]) -> bool:
+    def _try_send_eagerly(self, message: RankMessage, pair: RankPair, out: list[effects.Effect]) -> bool:
         """Push a complete single-chunk message if the receiver has buffer space. Returns whether it did."""
         cost = message.size + MESSAGE_OVERHEAD_BYTES
         if (
@@ -165,7 +156,7 @@ class MessageSender(MessagePairs):
         self._hash_ready_chunks(message, out)
         return True
 
-    def _offer(self, message: RankMessage, out: list[Effect]) -> None:
+    def _offer(self, message: RankMessage, out: list[effects.Effect]) -> None:
         key = message.key
         offer = MessageOffer(
             gid=self.group.gid_hex,
@@ -178,7 +169,7 @@ class MessageSender(MessagePairs):
         )
         self.send_control(key.dst, offer, out)
 
-    def _hash_ready_chunks(self, message: RankMessage, out: list[Effect]) -> None:
+    def _hash_ready_chunks(self, message: RankMessage, out: list[effects.Effect]) -> None:
         """Submit the chunks that are ready to be sent for hashing. `on_hashed` then sends each one."""
         chunk_bytes = self.group.settings.chunk_bytes
         while message.cleared_to_send and message.next_chunk < message.num_chunks:
@@ -186,16 +177,16 @@ class MessageSender(MessagePairs):
             stop = min(start + chunk_bytes, message.size)
             if stop > message.ready_bytes:
                 return
-            out.append(HashMessage(message.key, message.next_chunk, start, stop))
+            out.append(effects.HashMessage(message.key, message.next_chunk, start, stop))
             message.next_chunk += 1
 
-    def on_hashed(self, key: MessageKey, index: int, digest: Digest, out: list[Effect]) -> None:
+    def on_hashed(self, key: MessageKey, index: int, digest: Digest, out: list[effects.Effect]) -> None:
         message = self.message(key)
         if message is not None:
             message.digests[index] = digest
             self._push(message, index, out)
 
-    def _push(self, message: RankMessage, index: int, out: list[Effect]) -> None:
+    def _push(self, message: RankMessage, index: int, out: list[effects.Effect]) -> None:
         key = message.key
         chunk_bytes = self.group.settings.chunk_bytes
         size = min(chunk_bytes, message.size - index * chunk_bytes)
@@ -210,10 +201,10 @@ class MessageSender(MessagePairs):
             encode_tag_and_dtype(message.tag, message.dtype),
             0,
         )
-        out.append(SendChunk(self.peer(key.dst), header))
+        out.append(effects.SendChunk(self.peer(key.dst), header))
 
     def _retransmit(
-        self, message: RankMessage, index: int, arrived: bool, now: float, out: list[Effect]
+        self, message: RankMessage, index: int, arrived: bool, now: float, out: list[effects.Effect]
     ) -> None:
         """Retransmit a chunk that was sent before, unless it is still in flight."""
         key = message.key
@@ -225,7 +216,7 @@ class MessageSender(MessagePairs):
             self.repairs += 1
             self._push(message, index, out)
 
-    def on_want(self, want: MessageWant, now: float, out: list[Effect]) -> None:
+    def on_want(self, want: MessageWant, now: float, out: list[effects.Effect]) -> None:
         """Handle the receiver's request to start sending a message or to retransmit some of its chunks."""
         key = MessageKey(self.group.gid, want.src, want.dst, want.n)
         message = self.message(key)
@@ -237,12 +228,12 @@ class MessageSender(MessagePairs):
         message.cleared_to_send = True
         if message.ready_bytes < 0 and not message.payload_requested:
             message.payload_requested = True
-            out.append(RequestPayload(key))
+            out.append(effects.RequestPayload(key))
         for index in want.chunks:
             self._retransmit(message, index, want.arrived, now, out)
         self._hash_ready_chunks(message, out)
 
-    def on_ack(self, ack: MessageAck, now: float, out: list[Effect]) -> None:
+    def on_ack(self, ack: MessageAck, now: float, out: list[effects.Effect]) -> None:
         """Handle an acknowledgment: free the finished messages and retransmit those that were lost."""
         pair = self.pairs.get((ack.src, ack.dst))
         if pair is None:
@@ -268,24 +259,24 @@ class MessageSender(MessagePairs):
         else:
             pair.deadline = float("inf")
 
-    def _close(self, message: RankMessage, out: list[Effect]) -> None:
+    def _close(self, message: RankMessage, out: list[effects.Effect]) -> None:
         key = message.key
         self.flow_control.drop_op(key.gid, message_seq(key.dst, key.number), key.src)
-        out.append(CloseMessage(key))
+        out.append(effects.CloseMessage(key))
 
-    def drop(self, dsts: tuple[int, ...], text: str, out: list[Effect]) -> None:
+    def drop(self, dsts: tuple[int, ...], text: str, out: list[effects.Effect]) -> None:
         """Discard the messages to remote ranks that are gone. A send fails if its payload was incomplete."""
         for (_, dst), pair in self.pairs.items():
             if dst in dsts:
                 for message in pair.messages.values():
                     if not message.complete:
-                        out.append(FailMessage(message.key, "RankLost", text))
+                        out.append(effects.FailMessage(message.key, "RankLost", text))
                     self._close(message, out)
                 pair.messages.clear()
                 pair.eager_bytes = 0
                 pair.deadline = float("inf")
 
-    def on_local_rank_left(self, rank: int, out: list[Effect]) -> None:
+    def on_local_rank_left(self, rank: int, out: list[effects.Effect]) -> None:
         """Discard the messages whose payload a departed local rank did not finish writing."""
         for message in self.messages():
             if message.key.src == rank and not message.complete:
@@ -305,7 +296,7 @@ class MessageSender(MessagePairs):
             for number, message in pair.messages.items()
         )
 
-    def close(self, out: list[Effect]) -> None:
+    def close(self, out: list[effects.Effect]) -> None:
         for message in self.messages():
             self._close(message, out)
         for pair in self.pairs.values():
@@ -319,7 +310,7 @@ class MessageSender(MessagePairs):
         pair.deadline = now + pair.retry_delay_s
         self.deadline = min(self.deadline, pair.deadline)
 
-    def tick(self, now: float, out: list[Effect]) -> None:
+    def tick(self, now: float, out: list[effects.Effect]) -> None:
         """Request acknowledgments that are overdue, with exponential backoff."""
         if now < self.deadline:
             return
@@ -365,7 +356,7 @@ class MessageReceiver(MessagePairs):
         self,
         group: GroupState,
         flow_control: FlowControl,
-        on_message: Callable[[RankMessage, float, list[Effect]], None],
+        on_message: Callable[[RankMessage, float, list[effects.Effect]], None],
     ) -> None:
         super().__init__(group, flow_control)
         self.on_message = on_message
@@ -378,7 +369,7 @@ class MessageReceiver(MessagePairs):
         group = self.group
         return src in group.members and self.peer(src) == peer and dst in group.hosts[group.my_host].ranks
 
-    def on_offer(self, peer: PeerId, offer: MessageOffer, now: float, out: list[Effect]) -> None:
+    def on_offer(self, peer: PeerId, offer: MessageOffer, now: float, out: list[effects.Effect]) -> None:
         if self._is_valid_pair(peer, offer.src, offer.dst) and offer.n >= 1:
             key = MessageKey(self.group.gid, offer.src, offer.dst, offer.n)
             self._register(RankMessage(key, offer.tag, offer.dtype, offer.size, now, False), now, out)
@@ -419,7 +410,7 @@ class MessageReceiver(MessagePairs):
             and pair.eager_bytes + header.size + MESSAGE_OVERHEAD_BYTES <= pair.eager_limit_bytes
         )
 
-    def on_chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> RankMessage | None:
+    def on_chunk(self, header: ChunkHeader, now: float, out: list[effects.Effect]) -> RankMessage | None:
         """Record a verified and accepted chunk. Returns the message if its readable prefix has grown.
 
         The result is None for a new eager message, which is passed to `on_message` instead.
@@ -453,7 +444,7 @@ class MessageReceiver(MessagePairs):
             self._finish(message, now, out)
         return message
 
-    def _register(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def _register(self, message: RankMessage, now: float, out: list[effects.Effect]) -> None:
         """Register a newly arrived message, and pass on every message whose predecessors are all known."""
         number = message.key.number
         pair = self.pair(message.key.src, message.key.dst)
@@ -463,7 +454,7 @@ class MessageReceiver(MessagePairs):
         )
         if number <= pair.known_through or number in pair.messages or too_far_ahead:
             if message.eager_cost and number not in pair.messages:
-                out.append(CloseMessage(message.key))
+                out.append(effects.CloseMessage(message.key))
             return
         pair.eager_bytes += message.eager_cost
         pair.messages[number] = message
@@ -472,7 +463,9 @@ class MessageReceiver(MessagePairs):
             pair.num_open += 1
             self.on_message(pair.messages[pair.known_through], now, out)
 
-    def on_chunk_rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> str:
+    def on_chunk_rejected(
+        self, peer: PeerId, header: ChunkHeader, now: float, out: list[effects.Effect]
+    ) -> str:
         """Request a corrupted chunk again. Returns an error message, which is empty while retries remain."""
         if not self.accepts(peer, header):
             return ""
@@ -490,12 +483,12 @@ class MessageReceiver(MessagePairs):
         )
         return ""
 
-    def fetch(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def fetch(self, message: RankMessage, now: float, out: list[effects.Effect]) -> None:
         """Queue the download of a message that a receive has matched."""
         self.queue.append(message)
         self._fetch_more(now, out)
 
-    def _fetch_more(self, now: float, out: list[Effect]) -> None:
+    def _fetch_more(self, now: float, out: list[effects.Effect]) -> None:
         """Allocate buffers for queued messages and request them, as far as `MAX_FETCH_BYTES` allows."""
         while self.queue and (
             not self.fetching_bytes or self.fetching_bytes + self.queue[0].size <= MAX_FETCH_BYTES
@@ -509,11 +502,11 @@ class MessageReceiver(MessagePairs):
             message.repair_at = now + message.repair_delay_s
             self.deadline = min(self.deadline, message.repair_at)
             self.fetching[message.key] = message
-            out.append(OpenMessage(message.key, message.size, chunk_bytes))
+            out.append(effects.OpenMessage(message.key, message.size, chunk_bytes))
             self._send_want(message.key, [], out)
 
     def _send_want(
-        self, key: MessageKey, chunks: list[int], out: list[Effect], *, arrived: bool = False
+        self, key: MessageKey, chunks: list[int], out: list[effects.Effect], *, arrived: bool = False
     ) -> None:
         """Ask the sender to start sending a message, and to retransmit the listed `chunks`."""
         self.repairs += len(chunks)
@@ -523,9 +516,9 @@ class MessageReceiver(MessagePairs):
         want = MessageWant(gid=gid, src=key.src, dst=key.dst, n=key.number, chunks=chunks, arrived=arrived)
         self.send_control(key.src, want, out)
 
-    def release(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def release(self, message: RankMessage, now: float, out: list[effects.Effect]) -> None:
         """Free a message that is no longer needed, acknowledge it, and start fetching the next ones."""
-        out.append(CloseMessage(message.key))
+        out.append(effects.CloseMessage(message.key))
         if self.message(message.key) is not None:
             self._finish(message, now, out)
         if message.chunk_received is not None:
@@ -535,7 +528,7 @@ class MessageReceiver(MessagePairs):
         elif message in self.queue:
             self.queue.remove(message)
 
-    def _finish(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def _finish(self, message: RankMessage, now: float, out: list[effects.Effect]) -> None:
         """Remove a message that the sender no longer has to keep, and schedule its acknowledgment."""
         key = message.key
         self.fetching.pop(key, None)
@@ -560,7 +553,7 @@ class MessageReceiver(MessagePairs):
         pair.deadline = min(pair.deadline, now + ACK_DELAY_S)
         self.deadline = min(self.deadline, pair.deadline)
 
-    def _send_ack(self, src: int, dst: int, pair: RankPair, reply_to: int, out: list[Effect]) -> None:
+    def _send_ack(self, src: int, dst: int, pair: RankPair, reply_to: int, out: list[effects.Effect]) -> None:
         """Send a pair's pending acknowledgments. `reply_to` is the `upto` of a `MessageAckRequest`, or 0."""
         for start in range(0, max(1, len(pair.unacked)), MESSAGE_ITEMS):
             numbers = pair.unacked[start : start + MESSAGE_ITEMS]
@@ -577,7 +570,7 @@ class MessageReceiver(MessagePairs):
         pair.unacked_bytes = 0
         pair.deadline = float("inf")
 
-    def on_ack_request(self, peer: PeerId, ask: MessageAckRequest, out: list[Effect]) -> None:
+    def on_ack_request(self, peer: PeerId, ask: MessageAckRequest, out: list[effects.Effect]) -> None:
         """Reply to the sender's `MessageAckRequest`, repeating the acknowledgments that the sender missed."""
         if self._is_valid_pair(peer, ask.src, ask.dst):
             pair = self.pair(ask.src, ask.dst)
@@ -594,19 +587,19 @@ class MessageReceiver(MessagePairs):
         pair = self.pairs.get((src, dst))
         return pair.known_through if pair is not None else 0
 
-    def close(self, reading: set[MessageKey], out: list[Effect]) -> None:
+    def close(self, reading: set[MessageKey], out: list[effects.Effect]) -> None:
         """Discard all messages, but keep the buffers of those in `reading`."""
         buffered = [
             message for message in self.messages() if message.chunk_received is not None or message.complete
         ]
-        out.extend(CloseMessage(message.key) for message in buffered if message.key not in reading)
+        out.extend(effects.CloseMessage(message.key) for message in buffered if message.key not in reading)
         self.fetching.clear()
         self.pairs.clear()
         self.queue.clear()
         self.fetching_bytes = 0
         self.deadline = float("inf")
 
-    def tick(self, now: float, out: list[Effect]) -> None:
+    def tick(self, now: float, out: list[effects.Effect]) -> None:
         """Send delayed acknowledgments and request overdue chunks again."""
         if now < self.deadline:
             return

@@ -16,14 +16,8 @@ from frogzmq.fabric.core.store.availability import AvailabilityReporter
 from frogzmq.fabric.core.store.fetcher import ChunkFetcher
 from frogzmq.fabric.core.store.links import Links
 from frogzmq.fabric.core.store.server import ChunkServer
+from frogzmq.fabric.wire.messages import store
 from frogzmq.fabric.wire.messages.base import Control
-from frogzmq.fabric.wire.messages.store import (
-    CancelChunks,
-    ChunksUnavailable,
-    ContentQuery,
-    ContentStatus,
-    RequestChunks,
-)
 
 SERVING_LINGER_S = 3.0  # the peer counts as busy for this long after a request for chunks
 
@@ -61,11 +55,11 @@ class ChunkExchange:
             events.StoreChunkWritten: fetcher.on_written,
         }
         self._message_handlers: dict[type[Control], MessageHandler] = {
-            ContentQuery: self._on_query,
-            ContentStatus: fetcher.on_status,
-            RequestChunks: server.on_request,
-            CancelChunks: server.on_cancel,
-            ChunksUnavailable: fetcher.on_unavailable,
+            store.ContentQuery: self._on_query,
+            store.ContentStatus: fetcher.on_status,
+            store.RequestChunks: server.on_request,
+            store.CancelChunks: server.on_cancel,
+            store.ChunksUnavailable: fetcher.on_unavailable,
         }
         self.events: dict[type, EventHandler] = {
             kind: partial(self._on_event, handler) for kind, handler in event_handlers.items()
@@ -134,7 +128,7 @@ class ChunkExchange:
         self.fetcher.on_closed(event.conn, out)
         self._server.on_closed(event.conn, out)
 
-    def _on_query(self, peer: PeerId, query: ContentQuery, now: float, out: list[Effect]) -> None:
+    def _on_query(self, peer: PeerId, query: store.ContentQuery, now: float, out: list[Effect]) -> None:
         if not self._reporter.on_query(peer, query, now, out):
             out.append(effects.RefreshStore())  # a process may have added the content since the last poll
         if query.fetching:

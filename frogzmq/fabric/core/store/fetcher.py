@@ -24,16 +24,7 @@ from frogzmq.fabric.core.store.links import Links
 from frogzmq.fabric.core.store.source import MAX_CORRUPT_COPIES, Source
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.content import CUT_BYTES
-from frogzmq.fabric.wire.messages.store import (
-    Availability,
-    CancelChunks,
-    ChunksUnavailable,
-    ContentQuery,
-    ContentStatus,
-    FetchDone,
-    FetchProgress,
-    RequestChunks,
-)
+from frogzmq.fabric.wire.messages import store
 
 TICK_S = 0.1
 QUERY_INTERVAL_S = 2.0
@@ -96,7 +87,7 @@ class ChunkFetcher:
         fetch.is_over = True
         for source in fetch.sources.values():
             if source.requests:
-                out.append(Send(source.peer, CancelChunks(digests=list(source.requests))))
+                out.append(Send(source.peer, store.CancelChunks(digests=list(source.requests))))
                 self._abandon(source, list(source.requests))
 
     def _finish(self, fetch: Fetch, code: str, text: str, out: list[Effect]) -> None:
@@ -105,7 +96,7 @@ class ChunkFetcher:
         received = {peer: source.received_bytes for peer, source in fetch.sources.items()}
         senders = [(peer, size) for peer, size in received.items() if size]
         corrupt = [peer for peer, source in fetch.sources.items() if source.corrupt]
-        message = FetchDone(code=code, text=limits.clip(text), senders=senders, corrupt=corrupt)
+        message = store.FetchDone(code=code, text=limits.clip(text), senders=senders, corrupt=corrupt)
         out.append(effects.NotifyFetch(fetch.conn, message))
 
     # ------------------------------------------------------------- finding sources
@@ -131,7 +122,7 @@ class ChunkFetcher:
             if source.named or source.availability:
                 links.connect(source.peer, now, out)
             if fetch.content and links.is_up(source.peer):
-                query = ContentQuery(
+                query = store.ContentQuery(
                     content=fetch.content,
                     fetching=fetch.to_disk,
                     session=source.session,
@@ -148,10 +139,10 @@ class ChunkFetcher:
                     fetch.add_source(peer, named=False)
                     self._links.connect(peer, now, out)
                     self._query(fetch, now, out)
-                elif source.availability == Availability.NONE:
+                elif source.availability == store.Availability.NONE:
                     source.query_at = now
 
-    def on_status(self, peer: PeerId, status: ContentStatus, now: float, out: list[Effect]) -> None:
+    def on_status(self, peer: PeerId, status: store.ContentStatus, now: float, out: list[Effect]) -> None:
         for fetch, source in self._sources(peer):
             if fetch.content == status.content:
                 if status.availability and not source.availability:
@@ -222,7 +213,7 @@ class ChunkFetcher:
         for repeated in (False, True):
             batch = [digest for digest in digests if (digest in source.timed_out) == repeated]
             if batch:
-                request = RequestChunks(digests=batch, urgent=fetch.urgent, repeated=repeated)
+                request = store.RequestChunks(digests=batch, urgent=fetch.urgent, repeated=repeated)
                 out.append(Send(source.peer, request))
 
     def _release(self, digest: str) -> None:
@@ -268,7 +259,9 @@ class ChunkFetcher:
             self._send_requests(fetch, source, batch, out)
 
     # -------------------------------------------------------------------- receiving
-    def on_unavailable(self, peer: PeerId, message: ChunksUnavailable, now: float, out: list[Effect]) -> None:
+    def on_unavailable(
+        self, peer: PeerId, message: store.ChunksUnavailable, now: float, out: list[Effect]
+    ) -> None:
         for fetch, source in self._sources(peer):
             source.refused.update(digest for digest in message.digests if digest in fetch.wanted)
             self._abandon(source, [digest for digest in set(message.digests) if digest in source.requests])
@@ -314,7 +307,7 @@ class ChunkFetcher:
         digest = event.digest
         source.timed_out.discard(digest)
         if source.peer != event.peer:
-            out.append(Send(source.peer, CancelChunks(digests=[digest])))
+            out.append(Send(source.peer, store.CancelChunks(digests=[digest])))
         else:
             source.on_delivery(digest, event.size, now)
             source.is_training = event.sender_is_training
@@ -357,6 +350,6 @@ class ChunkFetcher:
                 self._finish(fetch, *failure, out)
             elif fetch.to_disk and fetch.done_bytes != fetch.reported_bytes:
                 fetch.reported_bytes = fetch.done_bytes
-                progress = FetchProgress(done_bytes=fetch.done_bytes, total_bytes=fetch.total_bytes)
+                progress = store.FetchProgress(done_bytes=fetch.done_bytes, total_bytes=fetch.total_bytes)
                 out.append(effects.NotifyFetch(fetch.conn, progress))
         self.deadline = now + TICK_S if self.active() else math.inf

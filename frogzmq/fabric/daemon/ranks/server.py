@@ -41,7 +41,7 @@ from frogzmq.fabric.memory.arena import Arena
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.descriptors import decode_descriptor
 from frogzmq.fabric.wire.local import Assembler, Json
-from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages import PROTOCOL, session
 from frogzmq.fabric.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, REUSE
 from frogzmq.fabric.wire.messages.calls import CallResult
 from frogzmq.fabric.wire.messages.collectives import (
@@ -57,16 +57,6 @@ from frogzmq.fabric.wire.messages.groups import Failed, Leave, LocalJoin, LocalJ
 from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived
 from frogzmq.fabric.wire.messages.jobs import JobJoin, JobJson
 from frogzmq.fabric.wire.messages.monitoring import ProgressReport
-from frogzmq.fabric.wire.messages.session import (
-    Error,
-    KeepRunning,
-    Lease,
-    LocalBye,
-    LocalHello,
-    LocalWelcome,
-    PeerStopping,
-    ReleaseLease,
-)
 
 if TYPE_CHECKING:  # needs numpy
     from frogzmq.fabric.memory.shared_buffer import SharedBuffer
@@ -337,13 +327,13 @@ class RankServer:
         self.failure = ""  # the error that is stopping the peer, if any
         self._bind(path)
         self.requests: RequestHandlers = {
-            LocalHello: self._on_hello,
-            KeepRunning: self._on_keep_running,
+            session.LocalHello: self._on_hello,
+            session.KeepRunning: self._on_keep_running,
             LocalJoin: self._on_join,
-            LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
+            session.LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
             ProgressReport: self._on_progress,
-            Lease: self._on_lease,
-            ReleaseLease: self._on_unlease,
+            session.Lease: self._on_lease,
+            session.ReleaseLease: self._on_unlease,
         }
         for kind, number in local.KINDS.items():
             if issubclass(kind, JobJson) and number in local.FROM_RANK:
@@ -450,7 +440,7 @@ class RankServer:
                 sock.settimeout(REFUSAL_WAIT_S)
                 with suppress(TimeoutError):
                     sock.recv(limits.DATAGRAM_BYTES)
-                for datagram in local.encode_json(Error(code="PeerUnreachable", text=text, req=0)):
+                for datagram in local.encode_json(session.Error(code="PeerUnreachable", text=text, req=0)):
                     sock.send(datagram)
         except BlockingIOError:  # the process has already disconnected
             pass
@@ -512,7 +502,7 @@ class RankServer:
             if message is None:
                 return
             kind = type(message)
-            if not conn.handshake_done and kind is not LocalHello:
+            if not conn.handshake_done and kind is not session.LocalHello:
                 raise WireError(f"Received {kind.__name__} before the handshake (LocalHello).")
             if kind in self.rank_requests:
                 self._dispatch_rank_request(conn, message)
@@ -542,7 +532,7 @@ class RankServer:
         if isinstance(error, VersionMismatch):  # restate it from the process's point of view
             error = VersionMismatch(error.theirs, error.ours, "this machine's peer")
         text = limits.clip(str(error), limits.EXPLAIN_CHARS)
-        conn.send_json(Error(code=type(error).__name__, text=text, req=0))
+        conn.send_json(session.Error(code=type(error).__name__, text=text, req=0))
         self._drop(conn, False, f"its peer disconnected it: {error}")
 
     def disconnect(self, fault: effects.Fault) -> None:
@@ -595,7 +585,7 @@ class RankServer:
         )
 
     # ------------------------------------------------------------- handshake and joining
-    def _on_hello(self, conn: RankConnection, message: LocalHello) -> None:
+    def _on_hello(self, conn: RankConnection, message: session.LocalHello) -> None:
         if conn.handshake_done:
             raise WireError("Received a second handshake (LocalHello) on the same connection.")
         if self.closing:
@@ -607,7 +597,7 @@ class RankServer:
         conn.versions = {"version": message.version, "torch": message.torch, "python": message.python}
         self._early_exits.on_connect(message.pid)
         conn.send_json(
-            LocalWelcome(
+            session.LocalWelcome(
                 protocol=PROTOCOL,
                 who=self.core.measured_identity(),
                 pid=os.getpid(),
@@ -630,7 +620,7 @@ class RankServer:
             self.total_ranks += 1
             self.connected_ranks += 1
 
-    def _on_keep_running(self, conn: RankConnection, message: KeepRunning) -> None:
+    def _on_keep_running(self, conn: RankConnection, message: session.KeepRunning) -> None:
         if message.permanently:
             self.ephemeral = False
         else:
@@ -690,16 +680,16 @@ class RankServer:
         self.driver.feed(events.JobRequestReceived(conn.id, conn.pid, message))
 
     # ------------------------------------------------------------------------- ops
-    def _on_lease(self, conn: RankConnection, message: Lease) -> None:
+    def _on_lease(self, conn: RankConnection, message: session.Lease) -> None:
         try:
             extent = self.arena.lease(conn.owner, message.size)
         except StoreFull as error:
-            conn.send_json(Error(code="StoreFull", text=str(error), req=message.req))
+            conn.send_json(session.Error(code="StoreFull", text=str(error), req=message.req))
             return
         conn.leases[extent.seg, extent.off] = extent
         conn.send(local.encode_lease_reply(message.req, extent.seg, extent.off, extent.size))
 
-    def _on_unlease(self, conn: RankConnection, message: ReleaseLease) -> None:
+    def _on_unlease(self, conn: RankConnection, message: session.ReleaseLease) -> None:
         extent = conn.leases.pop((message.seg, message.off), None)
         if extent is None:
             raise WireError(f"No lease starts at offset {message.off} of arena segment {message.seg}.")
@@ -907,7 +897,7 @@ class RankServer:
         self.accept(self.driver.clock())
         for conn in self.conns.values():
             if conn.handshake_done:
-                conn.send_json(PeerStopping(reason=reason))
+                conn.send_json(session.PeerStopping(reason=reason))
             else:
                 self._refuse_if_failed(conn)
 
@@ -915,7 +905,7 @@ class RankServer:
         """Send the peer's fatal error, if any, so that the process does not start a peer that fails again."""
         if self.failure:
             text = limits.clip(f"This machine's peer has stopped: {self.failure}", limits.EXPLAIN_CHARS)
-            conn.send_json(Error(code="PeerUnreachable", text=text, req=0))
+            conn.send_json(session.Error(code="PeerUnreachable", text=text, req=0))
 
     def close(self) -> None:
         for conn in list(self.conns.values()):

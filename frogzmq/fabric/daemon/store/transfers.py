@@ -21,20 +21,7 @@ from frogzmq.fabric.daemon.workers import STORE_PRIORITY
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.content import MAX_CHUNK_BYTES, MAX_CHUNKS, ChunkRef
 from frogzmq.fabric.wire.frames import Buffer, ChunkHeader
-from frogzmq.fabric.wire.messages.store import (
-    CatalogPage,
-    CatalogRequest,
-    ChunkConsumed,
-    FetchChunks,
-    FetchContent,
-    FetchDone,
-    FetchProgress,
-    OfferAccepted,
-    OfferChunks,
-    OfferedFragment,
-    RefreshStore,
-    StoreRefreshed,
-)
+from frogzmq.fabric.wire.messages import store
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -70,13 +57,15 @@ class StoreTransfers:
         self._serials = count(1)
         self._unverified = 0
         self.requests: RequestHandlers = {
-            RefreshStore: lambda conn, _: disk.refresh(lambda: ranks.send_json(conn, StoreRefreshed())),
-            CatalogRequest: lambda conn, _: disk.refresh(partial(self._send_catalog, conn)),
-            FetchContent: self._on_fetch_content,
-            FetchChunks: self._on_fetch_chunks,
-            ChunkConsumed: lambda conn, ack: driver.feed(events.FetchAcknowledged(conn.id, ack.size)),
-            OfferChunks: self._on_offer,
-            OfferedFragment: self._on_fragment,
+            store.RefreshStore: lambda conn, _: disk.refresh(
+                lambda: ranks.send_json(conn, store.StoreRefreshed())
+            ),
+            store.CatalogRequest: lambda conn, _: disk.refresh(partial(self._send_catalog, conn)),
+            store.FetchContent: self._on_fetch_content,
+            store.FetchChunks: self._on_fetch_chunks,
+            store.ChunkConsumed: lambda conn, ack: driver.feed(events.FetchAcknowledged(conn.id, ack.size)),
+            store.OfferChunks: self._on_offer,
+            store.OfferedFragment: self._on_fragment,
         }
         self.effects: EffectHandlers = {
             effects.ReadStoreChunk: self._read,
@@ -104,10 +93,10 @@ class StoreTransfers:
         records = core.holdings.records
         for peer in [*(peer for peer in records if peer != core.id), core.id]:
             holdings = records[peer].holdings if peer in records else []
-            page = CatalogPage(peer=peer, name=core.store_links.name(peer), holdings=holdings)
+            page = store.CatalogPage(peer=peer, name=core.store_links.name(peer), holdings=holdings)
             self._ranks.send_json(conn, page)
 
-    def _on_fetch_content(self, conn: RankConnection, message: FetchContent) -> None:
+    def _on_fetch_content(self, conn: RankConnection, message: store.FetchContent) -> None:
         self._open(conn)
 
         def start(chunks: tuple[ChunkRef, ...], present: set[str]) -> None:
@@ -126,12 +115,12 @@ class StoreTransfers:
                 self._driver.feed(event)
 
         def fail(error: FrogError) -> None:
-            done = FetchDone(code=type(error).__name__, text=limits.clip(str(error)), senders=[])
+            done = store.FetchDone(code=type(error).__name__, text=limits.clip(str(error)), senders=[])
             self._ranks.send_json(conn, done)
 
         self._disk.list_chunks(message.content, start, fail)
 
-    def _on_fetch_chunks(self, conn: RankConnection, message: FetchChunks) -> None:
+    def _on_fetch_chunks(self, conn: RankConnection, message: store.FetchChunks) -> None:
         self._open(conn)
         chunks = [ChunkRef(*chunk) for chunk in message.chunks]
         holders = {
@@ -150,7 +139,7 @@ class StoreTransfers:
         )
         self._driver.feed(event)
 
-    def _on_offer(self, conn: RankConnection, message: OfferChunks) -> None:
+    def _on_offer(self, conn: RankConnection, message: store.OfferChunks) -> None:
         transfer = self._transfers.get(conn.id)
         if transfer is None or transfer.offered is None:
             transfer = self._open(conn)
@@ -160,10 +149,10 @@ class StoreTransfers:
             raise WireError("The offer has more chunks than a manifest can list.")
         if message.last:
             digests, transfer.offered = transfer.offered, None
-            self._ranks.send_json(conn, OfferAccepted())
+            self._ranks.send_json(conn, store.OfferAccepted())
             self._driver.feed(events.ContentOffered(conn.id, message.content, digests))
 
-    def _on_fragment(self, conn: RankConnection, fragment: OfferedFragment) -> None:
+    def _on_fragment(self, conn: RankConnection, fragment: store.OfferedFragment) -> None:
         if conn.id not in self._transfers:
             raise WireError("Received a chunk on a connection without an offer.")
         data = self._transfers[conn.id].assembler.feed(fragment)
@@ -189,7 +178,7 @@ class StoreTransfers:
     def _notify(self, effect: effects.NotifyFetch) -> None:
         transfer = self._transfers.get(effect.conn)
         # A process that is not reading needs no further progress reports.
-        if transfer and not (transfer.conn.outbox and isinstance(effect.message, FetchProgress)):
+        if transfer and not (transfer.conn.outbox and isinstance(effect.message, store.FetchProgress)):
             self._ranks.send_json(transfer.conn, effect.message)
 
     # --------------------------------------------------------------- other machines

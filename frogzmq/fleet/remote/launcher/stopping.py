@@ -9,16 +9,7 @@ from functools import partial
 
 from frogzmq.base.types import PeerId
 from frogzmq.errors import FrogError
-from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.launch import (
-    Done,
-    JobState,
-    JobStatus,
-    JobStopRequest,
-    QueueRequest,
-    SealedInstruction,
-    StopInstruction,
-)
+from frogzmq.fabric.wire import launch, limits
 from frogzmq.fleet.remote.channel import BODY_BYTES
 from frogzmq.fleet.remote.concurrency import in_background
 from frogzmq.fleet.remote.launcher.cluster import Cluster
@@ -30,9 +21,9 @@ from frogzmq.fleet.remote.sealing import seal_instruction
 DELIVERY_WAIT_S = 1.0  # A slower delivery to a worker continues in the background.
 
 
-def in_batches(instructions: Iterable[SealedInstruction]) -> Iterator[list[SealedInstruction]]:
+def in_batches(instructions: Iterable[launch.SealedInstruction]) -> Iterator[list[launch.SealedInstruction]]:
     """Divide instructions into lists that fit into a request."""
-    batch: list[SealedInstruction] = []
+    batch: list[launch.SealedInstruction] = []
     size = 0
     for sealed in instructions:
         length = len(sealed.model_dump_json()) + 1
@@ -47,7 +38,7 @@ def in_batches(instructions: Iterable[SealedInstruction]) -> Iterator[list[Seale
 
 def needs_stop(job: Job) -> bool:
     """Return whether a job could still run. One that has finished runs again if its results are lost."""
-    may_run_again = job.info.retries and job.entries and job.state is JobState.FINISHED
+    may_run_again = job.info.retries and job.entries and job.state is launch.JobState.FINISHED
     return not job.has_ended or bool(may_run_again or job.unended) or may_run_offline(job)
 
 
@@ -56,7 +47,7 @@ def may_run_offline(job: Job) -> bool:
     if job.info.keeper:
         return job.is_unknown and bool(job.entry or silent_machines(job) or job.absent_keeper)
     offline = {machine.peer for machine, absence in job.absent.items() if absence.is_unreachable}
-    return job.info.elastic and job.state is not JobState.FINISHED and bool(offline & job.workers)
+    return job.info.elastic and job.state is not launch.JobState.FINISHED and bool(offline & job.workers)
 
 
 class Stopper:
@@ -91,7 +82,7 @@ class Stopper:
                 if machine not in job.absent and _delivery(job, machine) not in self._sent
             ]
             if receivers:
-                stop = StopInstruction(id=job.job_id, force=self._force, reason=self._reason)
+                stop = launch.StopInstruction(id=job.job_id, force=self._force, reason=self._reason)
                 keys = [machine.key for machine in readers]
                 stops[job.id] = seal_instruction(self._cluster.keys, keys, stop)
             for machine in receivers:
@@ -114,17 +105,19 @@ class Stopper:
         self,
         machine: Machine,
         jobs: list[Job],
-        stops: dict[str, SealedInstruction],
+        stops: dict[str, launch.SealedInstruction],
         absent_keepers: tuple[PeerId, ...],
     ) -> None:
         try:
             if self._only or not jobs[0].info.keeper:  # this leaves the queue alone
                 for job in jobs:
-                    self._cluster.request(machine, JobStopRequest(order=stops[job.id]), JobStatus)
+                    self._cluster.request(
+                        machine, launch.JobStopRequest(order=stops[job.id]), launch.JobStatus
+                    )
             else:
                 for batch in in_batches(stops[job.id] for job in jobs):
-                    request = QueueRequest(stops=batch, forward_to=list(absent_keepers))
-                    self._cluster.request(machine, request, Done)
+                    request = launch.QueueRequest(stops=batch, forward_to=list(absent_keepers))
+                    self._cluster.request(machine, request, launch.Done)
             self.accepted |= {job.job_id for job in jobs}
         except FrogError:
             self._sent -= {_delivery(job, machine) for job in jobs}

@@ -10,19 +10,7 @@ from itertools import islice
 from frogzmq.base.types import PeerId
 from frogzmq.errors import FrogError
 from frogzmq.fabric.keys.keys import peer_id_of
-from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.launch import (
-    Assignment,
-    AssignmentStatus,
-    Capacity,
-    JobSpec,
-    JobState,
-    PollReply,
-    PollRequest,
-    QueueOffer,
-    SealedInstruction,
-    StopInstruction,
-)
+from frogzmq.fabric.wire import launch, limits
 from frogzmq.fleet.remote.sealing import InstructionT
 from frogzmq.fleet.remote.worker import discovery, lifecycle
 from frogzmq.fleet.remote.worker.health import MACHINE
@@ -43,10 +31,10 @@ class Poller:
         self._storage = worker.storage
         self._queue = worker.storage.queue
         self._claims = Claims(self._queue.fair_share)
-        self._request = PollRequest()
-        self._keeper_requests: dict[PeerId, PollRequest] = {}
+        self._request = launch.PollRequest()
+        self._keeper_requests: dict[PeerId, launch.PollRequest] = {}
         self._no_space = ""
-        self._joining: JobSpec | None = None  # an elastic job that comes before the queued ones
+        self._joining: launch.JobSpec | None = None  # an elastic job that comes before the queued ones
 
     def begin(self, names: Mapping[PeerId, str]) -> set[PeerId]:
         """Return the machines that must be asked: the jobs' other workers, and the keepers."""
@@ -56,7 +44,7 @@ class Poller:
         with worker.context.changed:
             worker.names = names
             specs = [job.record.spec for job in worker.active]
-            self._request = PollRequest(
+            self._request = launch.PollRequest(
                 known=[spec.id for spec in specs] or list(islice(reversed(self._storage.jobs), 1)),
                 capacity=self._capacity(),
                 can_keep=self._queue.can_write,
@@ -67,10 +55,10 @@ class Poller:
                 specs.append(self._joining)
             return {*self._keeper_requests, *(peer for spec in specs for peer in spec.workers)}
 
-    def request(self, peer: PeerId) -> PollRequest:
+    def request(self, peer: PeerId) -> launch.PollRequest:
         return self._keeper_requests.get(peer, self._request)
 
-    def _requests_to_keepers(self) -> dict[PeerId, PollRequest]:
+    def _requests_to_keepers(self) -> dict[PeerId, launch.PollRequest]:
         progress = self._queue.replication.take()
         stops = self._queue.forwarded_stops.next_parts()
         requests = {}
@@ -84,7 +72,7 @@ class Poller:
             requests[keeper] = self._request.model_copy(update=fields)
         return requests
 
-    def _current_statuses(self, keeper: PeerId) -> dict[str, AssignmentStatus]:
+    def _current_statuses(self, keeper: PeerId) -> dict[str, launch.AssignmentStatus]:
         """Update the statuses, so that a keeper learns of an attempt's end before it assigns the next job."""
         statuses = dict(self._claims.statuses_for(keeper))
         for job_id in statuses:
@@ -93,26 +81,26 @@ class Poller:
                 statuses[job_id] = self._final_status(job)
         return statuses
 
-    def _final_status(self, job: Job) -> AssignmentStatus:
+    def _final_status(self, job: Job) -> launch.AssignmentStatus:
         """Return how an attempt has ended."""
         record = job.record
-        if record.outcome is JobState.FINISHED:
+        if record.outcome is launch.JobState.FINISHED:
             leader = record.training.leader if record.training and record.spec.elastic else None
             if leader in (None, self._worker.peer):
-                return AssignmentStatus.FINISHED
+                return launch.AssignmentStatus.FINISHED
             # The leader decides. If it fails or is lost, the next attempt can use this one's final state.
-            return AssignmentStatus.INTERRUPTED
+            return launch.AssignmentStatus.INTERRUPTED
         if record.stop is not None or record.has_timed_out:
-            return AssignmentStatus.STOPPED
-        if record.outcome is JobState.FAILED and not record.is_interrupted:
-            return AssignmentStatus.FAILED
+            return launch.AssignmentStatus.STOPPED
+        if record.outcome is launch.JobState.FAILED and not record.is_interrupted:
+            return launch.AssignmentStatus.FAILED
         # After a reboot, wait until this worker can claim the next attempt, because it has the output.
         is_starting = self._worker.context.resources.devices() is None
         if is_starting or self._worker.is_exiting:
-            return AssignmentStatus.TAKEN
-        return AssignmentStatus.INTERRUPTED
+            return launch.AssignmentStatus.TAKEN
+        return launch.AssignmentStatus.INTERRUPTED
 
-    def _capacity(self) -> Capacity:
+    def _capacity(self) -> launch.Capacity:
         worker, occupancy = self._worker, self._worker.occupancy
         devices = occupancy.devices()
         obstacles = {
@@ -120,7 +108,7 @@ class Poller:
             "has no space": self._no_space,
             "is starting": devices is None,
         }
-        return Capacity(
+        return launch.Capacity(
             launchers=[worker.peer, *map(peer_id_of, worker.policy.settings.allowed)][: limits.HOSTS],
             devices=devices or [],
             unavailable=next((text for text, cause in obstacles.items() if cause), ""),
@@ -129,13 +117,13 @@ class Poller:
             is_draining=bool(worker.draining()),
         )
 
-    def _fits(self, spec: JobSpec) -> bool:
+    def _fits(self, spec: launch.JobSpec) -> bool:
         worker = self._worker
         is_available = not (worker.unavailable() or worker.draining() or self._no_space or self._joining)
         return is_available and worker.fits(spec.gpus) and worker.occupancy.best_devices(spec) is not None
 
     def end(
-        self, replies: Mapping[PeerId, PollReply], asked_at: float, slow: Collection[PeerId] = ()
+        self, replies: Mapping[PeerId, launch.PollReply], asked_at: float, slow: Collection[PeerId] = ()
     ) -> None:
         """Act on the replies to a request that was sent after ``asked_at``.
 
@@ -166,7 +154,7 @@ class Poller:
             if self._claims.has_changed(self._fits):
                 worker.context.ask_workers()
 
-    def _learn(self, peer: PeerId, reply: PollReply) -> None:
+    def _learn(self, peer: PeerId, reply: launch.PollReply) -> None:
         """Handle the parts of a reply that concern no job of this worker."""
         self._queue.fair_share.merge(reply.turns)
         if reply.working is not None:
@@ -179,16 +167,16 @@ class Poller:
                 self._worker.context.ask_workers()
 
     def _verify(
-        self, job_id: str, sealed: SealedInstruction | None, kind: type[InstructionT]
+        self, job_id: str, sealed: launch.SealedInstruction | None, kind: type[InstructionT]
     ) -> InstructionT | None:
         return discovery.verify(self._worker.keys, self._worker.policy.allows, job_id, sealed, kind)
 
     def _is_new(self, job_id: str) -> bool:
         return job_id not in self._storage.jobs and job_id not in self._storage.past
 
-    def _pass_stop(self, job_id: str, sealed: SealedInstruction | None) -> bool:
+    def _pass_stop(self, job_id: str, sealed: launch.SealedInstruction | None) -> bool:
         """Execute an instruction to stop, and return whether it is valid."""
-        stop = self._verify(job_id, sealed, StopInstruction)
+        stop = self._verify(job_id, sealed, launch.StopInstruction)
         if stop is not None and sealed is not None:
             self._worker.stop(stop, sealed)
         return stop is not None
@@ -225,7 +213,7 @@ class Poller:
                     worker.accept(spec, sealed, Origin.OTHER_WORKER, self._no_space)
                     self._joining = None
 
-    def _follow(self, keeper: PeerId, reply: PollReply) -> Answer:
+    def _follow(self, keeper: PeerId, reply: launch.PollReply) -> Answer:
         statuses = {row.id: self._take(keeper, row) for row in reply.assignments}
         return Answer(
             time.monotonic(),
@@ -234,37 +222,37 @@ class Poller:
             has_assignment=any(not status and self._is_new(job_id) for job_id, status in statuses.items()),
         )
 
-    def _candidate(self, keeper: PeerId, offer: QueueOffer) -> Candidate | None:
-        spec = self._verify(offer.id, offer.launch, JobSpec)
+    def _candidate(self, keeper: PeerId, offer: launch.QueueOffer) -> Candidate | None:
+        spec = self._verify(offer.id, offer.launch, launch.JobSpec)
         if spec is None or keeper not in spec.keepers or not self._could_run(spec):
             return None
         return Candidate(offer, spec, peer_id_of(offer.launch.sender), keeper)
 
-    def _could_run(self, spec: JobSpec) -> bool:
+    def _could_run(self, spec: launch.JobSpec) -> bool:
         devices = self._worker.context.resources.devices()
         return self._worker.peer in spec.workers and (devices is None or spec.gpus <= len(devices))
 
-    def _take(self, keeper: PeerId, row: Assignment) -> AssignmentStatus | None:
+    def _take(self, keeper: PeerId, row: launch.Assignment) -> launch.AssignmentStatus | None:
         """Start or stop an assigned job. Return None while this worker still needs its keeper."""
         worker = self._worker
         job_id = row.attempt.job if row.attempt else row.id
         is_stopped = self._pass_stop(job_id, row.stop)
         if (job := self._storage.jobs.get(row.id)) is not None:
             if job.record.spec.attempt is None and (is_stopped or job.has_ended):
-                return AssignmentStatus.STOPPED
+                return launch.AssignmentStatus.STOPPED
             if job.has_ended:
                 return self._final_status(job)
             may_cancel = job.record.spec.attempt and keeper in job.record.spec.keepers
             if row.cancel and may_cancel and job.lifecycle.outcome is None:
                 job.post(lifecycle.Stop(row.cancel, lifecycle.STOP_GRACE_S))
-            return AssignmentStatus.TAKEN if job.workspace.has_files or job.record.starts else None
+            return launch.AssignmentStatus.TAKEN if job.workspace.has_files or job.record.starts else None
         if row.attempt and job_id in self._storage.past:
-            return AssignmentStatus.STOPPED
-        spec = self._verify(job_id, row.launch, JobSpec)
+            return launch.AssignmentStatus.STOPPED
+        spec = self._verify(job_id, row.launch, launch.JobSpec)
         if spec is not None:
             spec = assigned_spec(spec, keeper, row, worker.peer)
         if not spec or not row.launch or not self._is_new(row.id) or not self._could_run(spec):
-            return AssignmentStatus.DROPPED
+            return launch.AssignmentStatus.DROPPED
         if worker.fits(spec.gpus):
             with suppress(FrogError):  # it is in the event log, and the keeper repeats the assignment
                 worker.accept(spec, row.launch, Origin.LAUNCHER, self._no_space)

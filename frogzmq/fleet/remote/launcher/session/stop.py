@@ -11,23 +11,11 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire.launch import JobState, Results
 from frogzmq.fleet.commands import EXIT_CHECK_FAILED, EXIT_ERROR
+from frogzmq.fleet.remote.launcher import listing
 from frogzmq.fleet.remote.launcher.cluster import Answers, Survey
 from frogzmq.fleet.remote.launcher.connect import open_cluster
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import (
-    Run,
-    Sweep,
-    explain_missing,
-    find_job,
-    jobs_of,
-    list_jobs,
-    list_sweeps,
-    mismatches,
-    refusals,
-    require_same_protocol,
-    silent_machines,
-)
 from frogzmq.fleet.remote.launcher.machines import Machine
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.session.session import Session
@@ -44,7 +32,7 @@ def stop(
     directory: Path | None,
     name: str,
     display: Display,
-    confirm: Callable[[Job | Sweep, str], None],
+    confirm: Callable[[Job | listing.Sweep, str], None],
     *,
     force: bool,
     timeout_s: float,
@@ -84,39 +72,43 @@ def stop(
                 if job is None:
                     raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
         job = find(survey.of_connected()) or job
-        latest = find_job(list_jobs(survey.answers(), runs), name, me) or job
+        latest = listing.find_job(listing.list_jobs(survey.answers(), runs), name, me) or job
         require_reached = partial(
-            require_same_protocol, f"{latest.full_name} may still run.", jobs_of(latest)
+            listing.require_same_protocol, f"{latest.full_name} may still run.", listing.jobs_of(latest)
         )
-        jobs = job.jobs if isinstance(job, Sweep) else [job]
+        jobs = job.jobs if isinstance(job, listing.Sweep) else [job]
         if not job.is_active and not any(map(may_run_offline, jobs)):
             require_reached()
-            if isinstance(job, Sweep):
+            if isinstance(job, listing.Sweep):
                 display.result(f"{job} All its lines have already ended.")
             else:
                 display.result(f"Job {job.full_name} has already ended ({job.label}).")
             return 0
         confirm(job, me)
-        watch = Watch(cluster, job.info, survey.answers(), is_sweep=isinstance(job, Sweep))
+        watch = Watch(cluster, job.info, survey.answers(), is_sweep=isinstance(job, listing.Sweep))
         code = stop_and_wait(Session(watch, display), force=force, timeout_s=timeout_s)
         require_reached()
         return code
 
 
-def _find_on_workers(name: str, me: str, history: list[Run], answers: Answers) -> Job | Sweep | None:
+def _find_on_workers(
+    name: str, me: str, history: list[listing.Run], answers: Answers
+) -> Job | listing.Sweep | None:
     """Find a job. In the history, only queued jobs count, as others can be stopped only where they run."""
     queued = [run for run in history if run.info.keeper]
-    return find_job(list_jobs(answers, queued), name, me, must_be_unique=True) if name else None
+    return (
+        listing.find_job(listing.list_jobs(answers, queued), name, me, must_be_unique=True) if name else None
+    )
 
 
 def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, force: bool) -> str:
     """Combine the results of both searches. A refusal comes first, because it may be hiding the job."""
-    if refusals(answers):
+    if listing.refusals(answers):
         otherwise = "" if force else f"\nIf the job was started without --on: {team_error}"
-        return explain_missing(name, answers) + otherwise
-    if list_jobs(answers):
-        return f"{team_error} {explain_missing(name, answers)}"
-    return f"{team_error}{mismatches(answers)}"
+        return listing.explain_missing(name, answers) + otherwise
+    if listing.list_jobs(answers):
+        return f"{team_error} {listing.explain_missing(name, answers)}"
+    return f"{team_error}{listing.mismatches(answers)}"
 
 
 def stop_and_wait(session: Session, *, force: bool, timeout_s: float) -> int:
@@ -131,12 +123,12 @@ def stop_and_wait(session: Session, *, force: bool, timeout_s: float) -> int:
     session.display.flush()
     session.release()
     Recorder(session.cluster, say).record(jobs)
-    stopped: Job | Sweep = list_sweeps(jobs)[0] if watch.is_sweep else jobs[0]
-    if isinstance(stopped, Sweep):
+    stopped: Job | listing.Sweep = listing.list_sweeps(jobs)[0] if watch.is_sweep else jobs[0]
+    if isinstance(stopped, listing.Sweep):
         say(str(stopped), *dict.fromkeys(f"  {job.reason}" for job in remaining if job.reason))
     else:
         say(*summarize(f"Job {watch.name}", stopped, session.outcome(stopped).ending))
-        for machine, absence in silent_machines(stopped).items():
+        for machine, absence in listing.silent_machines(stopped).items():
             if absence.is_unreachable and stopped.statuses and machine not in stopped.known:
                 say(f"{machine.name} {absence.clause}. The other workers tell it of the stop later.")
     is_delivered = all(job.job_id in stopper.accepted for job in (*session.withdrawn.values(), *remaining))

@@ -11,20 +11,13 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fabric.wire.launch import JobSpec, JobState, Results, SweepLine
 from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fleet.remote.launcher import preflight, sweeps
+from frogzmq.fleet.remote.launcher import listing, preflight, sweeps
 from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
 from frogzmq.fleet.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.fetching import Fetch, latest_jobs
 from frogzmq.fleet.remote.launcher.history import History, Launch
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import (
-    NAME_CHARS,
-    launch_name,
-    list_jobs,
-    list_sweeps,
-    require_same_protocol,
-)
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 from frogzmq.fleet.remote.launcher.stopping import Stopper, needs_stop
@@ -32,7 +25,7 @@ from frogzmq.fleet.remote.launcher.sweep_file import read_sweep
 from frogzmq.fleet.remote.names import quote_job
 from frogzmq.fleet.remote.worker.validation import check_spec
 
-SWEEP_NAME_CHARS = NAME_CHARS - 8  # A job's name also has its line's number.
+SWEEP_NAME_CHARS = listing.NAME_CHARS - 8  # A job's name also has its line's number.
 
 
 class SweepPlan:
@@ -70,7 +63,7 @@ class SweepPlan:
         self._before: sweeps.Lines = {}  # the lines as they last ran, for --rerun
         self._replaced: dict[str, Job] = {}  # the earlier jobs of those lines that could still run
         self.id = secrets.token_hex(16)
-        self._name = (options.name or launch_name(Path(self._file).name))[:SWEEP_NAME_CHARS]
+        self._name = (options.name or listing.launch_name(Path(self._file).name))[:SWEEP_NAME_CHARS]
 
     @property
     def outputs(self) -> SweepOutputs:
@@ -86,7 +79,7 @@ class SweepPlan:
     def prepare(self, cluster: Cluster, answers: Answers, display: Display) -> bool:
         """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
         preflight.check_options(self._command.arguments, display.say)
-        jobs = list_jobs(answers, cluster.history.runs())
+        jobs = listing.list_jobs(answers, cluster.history.runs())
         if self._rerun is not None and not self._select_reruns(self._rerun, jobs, cluster.history, display):
             return False
         earlier = latest_jobs(cluster.records, jobs, self._root, self.outputs.shipped)
@@ -119,7 +112,9 @@ class SweepPlan:
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: Display) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
         launch = next((past for past in history.launches() if (past.root, past.sweep_file) == origin), None)
-        sweep = next((sweep for sweep in list_sweeps(jobs) if launch and sweep.place.id == launch.id), None)
+        sweep = next(
+            (sweep for sweep in listing.list_sweeps(jobs) if launch and sweep.place.id == launch.id), None
+        )
         if launch is None or sweep is None:
             raise ConfigError(
                 f"--rerun: This machine's history has no sweep of {self._file} from this directory. To run "
@@ -129,7 +124,7 @@ class SweepPlan:
         sweeps.require_in_place(numbers, self._text, launch.lines, self._file)
         earlier = [job for number, job in sweep.lines.items() if number in numbers]
         problem = "--rerun: Nothing was queued, because the lines may be running or may have finished."
-        require_same_protocol(problem, earlier if numbers else sweep.lines.values())
+        listing.require_same_protocol(problem, earlier if numbers else sweep.lines.values())
         if not numbers:
             display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
         self.id, self._name, self._before = sweep.place.id, sweep.place.name, launch.lines

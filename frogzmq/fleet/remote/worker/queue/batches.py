@@ -7,14 +7,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, Field, RootModel
 
 from frogzmq.base.types import PeerId
-from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.launch import (
-    AssignmentRecord,
-    AssignmentStatus,
-    JobState,
-    QueueProgress,
-    SealedInstruction,
-)
+from frogzmq.fabric.wire import launch, limits
 from frogzmq.fleet.remote.worker.queue.entries import Entry
 
 
@@ -27,16 +20,18 @@ class Batch(BaseModel):
 
 class _Format1Entry(Entry):
     assigned: list[PeerId]
-    receipts: dict[PeerId, AssignmentStatus]
-    outcome: JobState | None
+    receipts: dict[PeerId, launch.AssignmentStatus]
+    outcome: launch.JobState | None
     reason: str
-    stop: SealedInstruction | None
+    stop: launch.SealedInstruction | None
 
     def migrated(self) -> Entry:
-        records = [AssignmentRecord(workers=self.assigned, receipts=self.receipts)] if self.assigned else []
+        records = (
+            [launch.AssignmentRecord(workers=self.assigned, receipts=self.receipts)] if self.assigned else []
+        )
         reason = limits.clip(self.reason)
         return self.merged(
-            QueueProgress(assignments=records, outcome=self.outcome, reason=reason, stop=self.stop)
+            launch.QueueProgress(assignments=records, outcome=self.outcome, reason=reason, stop=self.stop)
         )
 
 
