@@ -9,6 +9,7 @@ from random import Random
 import pytest
 from support.cli.peek_samples import parsed_snapshot
 from support.running.waiting import wait_until
+from support.simulation.invariants import check_table
 from support.simulation.peernet import identity
 from support.workers.launches import A, B, status
 from support.workers.real_workers import Cluster
@@ -56,7 +57,7 @@ class Peer(PeerTable):
     def run_until(self, end):
         while self.deadline <= end:
             self.handle(Tick(), self.deadline)
-            self.check()
+            check_table(self)
 
     def call_bob(self, out):
         self.router.start(1, StartCall(req=1, peer=BOB.peer, service="s", body=b"", timeout_s=60), 0, out)
