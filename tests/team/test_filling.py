@@ -1,6 +1,6 @@
 """Gradients reach their buckets from an accelerator, after the stream that computes them.
 
-The device here is a stub that needs no process of its own. ``test_devices`` trains on a simulated one.
+The device here is a stub that needs no separate process. ``test_devices`` trains on a simulated one.
 """
 
 from __future__ import annotations

@@ -40,6 +40,10 @@ def cost_of(header: ChunkHeader) -> int:
 ChunkId: TypeAlias = tuple[bytes, int, int, int, int]  # (group ID, operation, role, part, index)
 
 
+def _chunk_id(header: ChunkHeader) -> ChunkId:
+    return header[:5]
+
+
 @dataclass(slots=True)
 class _Flow:
     """Flow control state for both directions of the link to one peer. Counters are in ``cost_of`` units."""
@@ -234,7 +238,7 @@ class FlowControl:
             if not flow.is_stalled(now):
                 return True
             flow.write_off()
-        return any(row[0] == seq and row[2].header[:5] == chunk_id for row in flow.queue)
+        return any(row[0] == seq and _chunk_id(row[2].header) == chunk_id for row in flow.queue)
 
     def undelivered(self) -> dict[PeerId, int]:
         """Return the queued and unacknowledged units for each peer that has any."""

@@ -361,8 +361,8 @@ def test_random_mix_of_late_and_asynchronous_ranks_gives_correct_results(fleet: 
 
 
 @pytest.fixture
-def patient_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep ranks from giving up on the fast path, so that a rank that waits there in vain hangs the test."""
+def long_fallback_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep ranks from falling back to the peer, so that a stall on the fast path hangs the test."""
     monkeypatch.setattr(intranode, "FALLBACK_TIMEOUT_S", HOUR_S)
     monkeypatch.setattr(intranode.WaitBudget, "available_s", lambda self, now: HOUR_S)
 
@@ -372,7 +372,7 @@ def count_fast_path_ops(peer: PeerProcess) -> int:
     return group["ops_direct"]
 
 
-@pytest.mark.usefixtures("patient_ranks")
+@pytest.mark.usefixtures("long_fallback_timeout")
 @pytest.mark.parametrize("asynchronous_rank", range(3))
 @pytest.mark.parametrize("calls_first", [True, False])
 def test_ranks_can_mix_blocking_and_asynchronous_calls(
@@ -409,7 +409,7 @@ def test_ranks_can_mix_blocking_and_asynchronous_calls(
     ranks.close()
 
 
-@pytest.mark.usefixtures("patient_ranks")
+@pytest.mark.usefixtures("long_fallback_timeout")
 @pytest.mark.parametrize("descriptor", [SUM, BARRIER, LARGE, BROADCAST], ids=Descriptor.describe)
 @pytest.mark.parametrize("ranks_that_wait_first", [(), (0,), (1, 2)], ids=str)
 def test_blocking_call_can_follow_pending_asynchronous_ops(
