@@ -52,6 +52,18 @@ def test_they_load_in_a_process_that_has_not_imported_frogzmq():
     subprocess.run([sys.executable, "-c", code], check=True, timeout=100)
 
 
+@pytest.mark.integration
+@pytest.mark.cold_start
+@pytest.mark.parametrize(
+    ("module", "name"), [("client", "Client"), ("progress", "stats"), ("script_metrics", "log")]
+)
+def test_a_pickled_callback_of_0_12_loads(module, name):
+    """For example, a checkpoint's configuration may contain ``log_fn=frogzmq.log``."""
+    stored = f"cfrogzmq.client.{module}\n{name}\n.".encode()
+    code = f"import pickle; found = pickle.loads({stored!r}); import frogzmq; assert found is frogzmq.{name}"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=100)
+
+
 def test_an_earlier_release_can_load_pickled_options():
     assert b"frogzmq.client.options" in pickle.dumps(frogzmq.Options())
 
