@@ -135,6 +135,8 @@ config = SFTConfig(
     bf16="bfloat16" in gpu_dtypes and args.dtype != "float16" and not args.four_bit,
     fp16=has_gpu and args.dtype == "float16",
     dataloader_pin_memory=has_gpu,
+    # Accelerate would also choose a GPU whose driver is too old for torch.
+    use_cpu=torch.cuda.device_count() > 0 and not has_gpu,
     **checkpointing,
 )
 # On a GPU, Transformers would download kernels, some of which need Triton.
