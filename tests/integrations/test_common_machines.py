@@ -36,6 +36,8 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("trl"), reason="TRL is not installed"),
     hardware.required,
 ]
+if find_spec("triton"):  # A fork server would already have imported it instead of the imitation.
+    pytestmark.append(pytest.mark.cold_start)
 
 MODEL = "lab/tiny"
 BF16 = "torch.bfloat16 product"
@@ -58,6 +60,8 @@ USES = {
 SFT_FAILURES = {
     "RTX 4090 without gcc": ("Failed to find C compiler", "Triton: It needs"),
     "RTX 3060 without headers": ("gcc returned non-zero", "Triton: It needs"),
+    "V100 with driver 535": ("driver on your system is too old", "is too old for torch"),
+    "RTX 5090 with driver 570": ("driver on your system is too old", "is too old for torch"),
     "GTX 1080 Ti": ("no kernel image", "has no kernels"),
 }
 MIXED_TEAM = ["RTX 3090", "T4", "Apple M2", "CPU"]
@@ -167,7 +171,8 @@ def test_trl_sft_trains_unless_doctor_reports_the_machine(peer, shared, tmp_path
     report = run([sys.executable, "-m", "frogzmq", "doctor"]).stdout
 
     error, finding = SFT_FAILURES.get(name, ("", ""))
-    assert re.findall("Triton: It needs|has no kernels", report) == ([finding] if finding else [])
+    findings = re.findall("Triton: It needs|has no kernels|is too old for torch", report)
+    assert findings == ([finding] if finding else [])
     assert bool(done.returncode) == bool(error), done.stdout + done.stderr
     assert error in done.stdout + done.stderr
     if not error:

@@ -5,7 +5,8 @@
 tests a team on an accelerator.) The imitation raises where the real machine is known to:
 
 - A build of torch without kernels for the GPU fails on first use (torch/cuda/__init__.py).
-- With a driver that is too old, torch warns and finds no GPU (c10/cuda/CUDAFunctions.cpp).
+- With a driver that is too old, torch warns and finds no GPU (c10/cuda/CUDAFunctions.cpp). It still
+  counts the GPU through NVML, which is what Accelerate asks, and raises if the GPU is then used.
 - A product of bfloat16 with a float32 result needs compute capability 8. On ROCm, torch 2.8 has no such
   product at all (aten/src/ATen/cuda/CUDABlas.cpp).
 - Triton needs a C compiler and Python's headers for its first kernel (triton/runtime/build.py).
@@ -65,6 +66,9 @@ def begin():
         torch._C._cuda_getDeviceCount = lambda: warnings.warn(OLD_DRIVER, stacklevel=2) or 0
         torch._C._cuda_getCurrentRawStream = None  # torch imports it from a build with CUDA
         torch.cuda.device_count = lambda: 1  # it asks NVML instead
+        torch.cuda._lazy_init = MagicMock(side_effect=RuntimeError(OLD_DRIVER))
+        torch._C._cuda_setDevice = torch.cuda._lazy_init
+        torch._C._accelerator_getAccelerator = lambda: torch.device("cuda")
         return
     _answer_queries()
     _keep_tensors_on_the_cpu()
@@ -112,7 +116,11 @@ def _answer_queries():
     for name, answer in answers.items():
         if hasattr(module, name):
             setattr(module, name, lambda *_, answer=answer, **__: answer)
+    if machine.kind != "mps":  # for `with torch.cuda.device(...)`
+        module._exchange_device = module._maybe_exchange_device = lambda _: 0
     torch.cuda.random.get_rng_state = lambda *_: answers["get_rng_state"]
+    # A build with CUDA would believe those answers too, and its DataLoader would pin memory.
+    torch._C._accelerator_getAccelerator = lambda: None
     _override(torch.accelerator, "current_accelerator", torch.device(machine.gpu.type))
     _override(torch.accelerator, "is_available", True)
     _override(torch.accelerator, "device_count", 1)
