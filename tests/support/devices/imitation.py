@@ -20,6 +20,7 @@ import sys
 import sysconfig
 import threading
 import warnings
+from functools import wraps
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -82,7 +83,12 @@ def _sees_gpu():
 def _override(owner, name, answer):
     """Give this answer to those who see the GPU, and the true one to all others."""
     stock = getattr(owner, name)
-    setattr(owner, name, lambda *args, **kwargs: answer if _sees_gpu() else stock(*args, **kwargs))
+
+    @wraps(stock)  # When it is imported, torch._dynamo reads __wrapped__ from some of these functions.
+    def replacement(*args, **kwargs):
+        return answer if _sees_gpu() else stock(*args, **kwargs)
+
+    setattr(owner, name, replacement)
 
 
 def _idle(kind):
