@@ -68,13 +68,14 @@ def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
     cpu = (sum(map(cpu_s, peers)) - before) / (time.monotonic() - since)
     after = [peer.peek() for peer in peers]
     memory = sorted(snapshot["process"]["rss_bytes"] / 1e6 for snapshot in after)
-    links = sorted(len(snapshot["fabric"]["links"]) for snapshot in after)
+    seed_links, *links = (len(snapshot["fabric"]["links"]) for snapshot in after)
     print(
         f"converged in {converged_s:.1f} s using {startup_cpu_s:.1f} s of CPU; "
         f"idle load {100 * cpu:.1f} % of a core in total, "
-        f"{memory[0]:.1f} to {memory[-1]:.1f} MB each, {links[0]} to {links[-1]} links"
+        f"{memory[0]:.1f} to {memory[-1]:.1f} MB each, {min(links)} to {max(links)} links"
     )
     assert {snapshot["swarm"]["living"] for snapshot in after} == {50}
     assert memory[-1] < 60, "expected about 55, of which Python and pydantic use 42"
-    assert links[-1] <= 9
+    assert seed_links == 49, "a link to a configured address stays open"
+    assert max(links) <= 9, "expected links to eight monitored members and the seed"
     assert cpu < 0.15, "expected about 0.1 on an otherwise idle machine"
