@@ -77,7 +77,7 @@ def test_all_reduce_sends_the_tensor_once_and_the_float16_hook_halves_the_traffi
     with Lab(Layout.model_validate({"hosts": hosts, "delay": "300us"}), f"two-{os.getpid()}") as lab:
         command = [sys.executable, "-c", RANK, os.fspath(lab.manifest.control_path), str(nbytes)]
         code = run(lab, command, timeout_s=300, on_line=lambda _, line: lines.append(line))
-    assert code == 0, lines
+    assert code == 0, "\n".join(lines)
     results = {
         line.split()[1]: json.loads(line.split(" ", 2)[2]) for line in lines if line.startswith("MEASURED")
     }
