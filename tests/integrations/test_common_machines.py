@@ -64,7 +64,7 @@ SFT_FAILURES = {
     "RTX 5090 with driver 570": ("driver on your system is too old", "is too old for torch"),
     "GTX 1080 Ti": ("no kernel image", "has no kernels"),
 }
-MIXED_TEAM = ["RTX 3090", "T4", "Apple M2", "CPU"]
+MIXED_TEAM = ["RTX 3090", "T4", "Apple M2", "V100 with driver 535", "CPU"]
 
 
 @pytest.fixture(scope="module")
