@@ -218,6 +218,7 @@ def test_a_stopped_run_with_a_record_resumes(old_source, old, new, tmp_path, pro
     write_project(tmp_path, program)
     step = old.run_and_stop(*command)
     assert '__version__ = "0.12.0"' in (old_source / "frogzmq/__init__.py").read_text()
+    assert not any(tmp_path.rglob("_team/command"))
     assert new.run(*command) == steps_after(step)
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
