@@ -1,4 +1,4 @@
-"""Holds only ``frogzmq.Options``, whose pickles name this path. The client is ``frogzmq.fabric.client``."""
+"""The paths that pickles name, such as that of ``Options``. The client is ``frogzmq.fabric.client``."""
 
 import sys
 
