@@ -201,7 +201,9 @@ def test_members_that_began_separately_merge_into_one_run(
 def test_the_first_starters_weights_win(
     scripted: ScriptedTeam, exchange: str, seeds: tuple[int, int]
 ) -> None:
-    first, second = scripted.run(*(partial(train, Script(exchange, seed, steps=8)) for seed in seeds))
+    first, second = scripted.start(*(partial(train, Script(exchange, seed, steps=8)) for seed in seeds))
+    scripted.run_to(0)  # With DiLoCo, a late member would begin with the other's progress.
+    scripted.finish()
     assert (first.error, second.error, first.value) == (None, None, second.value)
     torch.manual_seed(seeds[0])
     assert first.notes[0][1] == second.notes[0][1] == nn.Linear(3, 1).weight.tolist()
