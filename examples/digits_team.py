@@ -44,7 +44,7 @@ def batch_accuracy(batch):
 
 best = frogzmq.BestWeights(model)
 checkpoint = f"{args.out}/checkpoint"
-team = frogzmq.Team(model, optimizer, scheduler, best, checkpoint=checkpoint, resume="unfinished")
+team = frogzmq.Team(model, optimizer, scheduler, best, checkpoint=checkpoint)
 for batch in tqdm(team.batches(train_set, global_batch_size=64, epochs=args.epochs)):
     team.backward(batch_loss(batch))
     nn.utils.clip_grad_norm_(model.parameters(), 1.0)

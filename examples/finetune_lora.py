@@ -42,7 +42,6 @@ if not (
 import frogzmq.integrations.transformers  # first, so that each process can get its own GPU
 
 # isort: split
-import data_resume
 import torch
 import training_data
 from peft import LoraConfig
@@ -70,7 +69,8 @@ option("--batch-size", type=int, default=8, help="samples per step, on any numbe
 option("--micro-batch-size", type=int, default=2, help="the most samples that a device computes at a time")
 option("--learning-rate", type=float, default=1e-3, help="the initial learning rate")
 option("--output", default="lora-run", help="the directory for checkpoints and the adapter")
-option("--resume", action="store_true", help="continue from the checkpoint in --output")
+option("--resume", action="store_true", help="continue the run in --output, even after a change or its end")
+option("--job", help="the team's name, with which its members may differ in options such as --max-memory")
 option("--paragraphs", action="store_true", help="make the samples of earlier releases, to resume their runs")
 args = parser.parse_args()
 
@@ -104,11 +104,9 @@ except (OSError, ValueError) as error:
     parser.error(f"Cannot load {args.model}. Check that --model is a Hub name or a directory. {error}")
 try:
     if args.paragraphs:
-        data = data_resume.load_paragraphs(args.data)
+        data = training_data.load_paragraphs(args.data)
     else:
         data = training_data.load(args.data, tokenizer, **reading)
-    if args.resume:
-        data_resume.check_samples(Path(args.output), data)
 except training_data.DataError as error:
     parser.exit(2, f"{parser.prog}: error: {error}\n")
 steps = data.steps_for(args.epochs, args.batch_size) if args.epochs else args.steps or 30
@@ -155,8 +153,10 @@ trainer = SFTTrainer(
     processing_class=tokenizer,
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear"),
 )
-# The one added line. With these options, the team also compares a digest of the samples.
-trainer = frogzmq.integrations.transformers.prepare_trainer(trainer, **data.team_options)
+# The one added call. With the data's options, the team also compares a digest of the samples.
+trainer = frogzmq.integrations.transformers.prepare_trainer(
+    trainer, job=args.job, resume="always" if args.resume else None, **data.team_options
+)
 
 
 def print_sample(title: str) -> None:
@@ -175,7 +175,7 @@ def print_sample(title: str) -> None:
 
 
 print_sample("Before")
-trainer.train(resume_from_checkpoint=args.resume)
+trainer.train()
 trainer.save_model()
 print_sample("After")
 print(f"The adapter is in {args.output}.")

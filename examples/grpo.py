@@ -38,7 +38,7 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
 parser.add_argument("--steps", type=int, default=20)
 parser.add_argument("--prompts", type=int, default=8, help="Prompts per step, across all members.")
 parser.add_argument("--output", default="grpo-run")
-parser.add_argument("--resume", action="store_true", help="Continue from the checkpoint in --output.")
+parser.add_argument("--resume", action="store_true", help="Continue the run in --output despite changes.")
 options = parser.parse_args()
 
 set_seed(0)
@@ -62,7 +62,9 @@ trainer = GRPOTrainer(
     train_dataset=Dataset.from_dict({"prompt": prompts}),
     peft_config=LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"),
 )
-trainer = frogzmq.integrations.transformers.prepare_trainer(trainer)
-trainer.train(resume_from_checkpoint=options.resume)
+trainer = frogzmq.integrations.transformers.prepare_trainer(
+    trainer, resume="always" if options.resume else None
+)
+trainer.train()
 trainer.save_model()
 print("Rewards:", *(f"{entry['reward']:.2f}" for entry in trainer.state.log_history if "reward" in entry))

@@ -6,7 +6,7 @@
 
 Start more copies in other terminals or on paired machines, and kill any of them. All members that are running
 at the end print the same parameter hash. The model is tiny, so each step sleeps briefly to leave you a minute
-or more to experiment. Use ``--slow`` to simulate a slower machine.
+or more to experiment. To add a slower machine, pass ``--slow 3 --job team.py``.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=50)
     parser.add_argument("--slow", type=float, default=1.0, help="simulate a machine this many times slower")
     parser.add_argument("--checkpoint", metavar="DIR", help="save checkpoints in DIR and resume from them")
+    parser.add_argument("--job", help="the team's name, which members with other options need")
     args = parser.parse_args()
     torch.set_num_threads(1)
     train_x, train_y, test_x, test_y = load_data(seed=0)
@@ -39,7 +40,7 @@ def main() -> None:
         x, y = batch
         return (model(x).argmax(1) == y).float().mean()
 
-    team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
+    team = frogzmq.Team(model, optimizer, job=args.job, checkpoint=checkpoint)
     for x, y in team.batches(TensorDataset(train_x, train_y), global_batch_size=128, epochs=args.epochs):
         time.sleep(len(x) * args.slow * 2e-4)
         team.backward(nn.functional.cross_entropy(model(x), y))

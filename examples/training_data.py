@@ -244,3 +244,19 @@ def _describe_skipped(counts: Counts) -> list[str]:
         f"Rows skipped because {reason}: {count:,}. The first is {location}."
         for reason, (count, location) in counts.skipped.items()
     ]
+
+
+def load_paragraphs(path: Path) -> TrainingData:
+    """Make the samples of earlier releases. Their checkpoints depend on every detail of this function."""
+    try:
+        blocks = path.read_text(encoding="utf-8-sig").split("\n\n")
+    except (OSError, UnicodeError) as error:
+        raise DataError(f"Cannot read {path} as UTF-8 text: {error}") from None
+    paragraphs = [" ".join(block.split()) for block in blocks if block.strip()]
+    if len(paragraphs) < 10:
+        raise DataError(f"--paragraphs needs at least 10 paragraphs, but {path} has {len(paragraphs)}.")
+    test_size = min(len(paragraphs) // 10, MAX_EVAL_SAMPLES)
+    parts = datasets.Dataset.from_dict({"text": paragraphs}).train_test_split(test_size=test_size, seed=0)
+    prompt = " ".join(max(parts["train"]["text"], key=len).split()[:6])
+    summary = f"Read {path} as {len(paragraphs):,} paragraphs. Only the first 128 tokens of each are used."
+    return TrainingData(parts["train"], parts["test"], 128, prompt, summary, team_options={})

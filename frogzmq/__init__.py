@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 import warnings
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from frogzmq.team.team import Team
 
 __version__ = "0.13.0"
+_imported_at = time.time()  # a file that has changed since then was written while the script was running
 
 __all__ = [
     "BestWeights",

@@ -7,6 +7,7 @@ import gc
 import os
 import signal
 import sys
+import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +18,8 @@ from hypothesis import HealthCheck, settings
 from support.peers.processes import Fleet
 from support.ranks.pool import Pool
 from support.running import forked, portable
+
+from frogzmq.team.launch import process as script_process
 
 pytest_plugins = ["pytester", "support.running.retry", "support.running.tables", "support.running.tiers"]
 
@@ -197,3 +200,17 @@ def one_thread() -> None:
     """Limit torch to one thread, as in a rank. On a busy machine, further threads make small tensors slow."""
     if torch := sys.modules.get("torch"):  # the test modules have been imported by now
         torch.set_num_threads(1)
+
+
+@pytest.fixture(scope="session")
+def empty_script(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("project") / "train.py"
+    path.touch()
+    return path
+
+
+@pytest.fixture(autouse=True)
+def own_script(monkeypatch: pytest.MonkeyPatch, empty_script: Path) -> None:
+    """Make each test a new script for the teams in this process, with a project that is not the checkout."""
+    monkeypatch.setattr(script_process, "_process", script_process.ScriptProcess(time.time()))
+    monkeypatch.setattr(script_process, "_script", lambda: empty_script)

@@ -106,13 +106,13 @@ SweepFile = Annotated[
 ]
 New = Annotated[
     bool,
-    typer.Option("--new", help="Train a team from step 0, and set aside the checkpoint of an earlier run."),
+    typer.Option("--new", help="Train a team from step 0, even if this command has an unfinished run."),
 ]
 Resume = Annotated[
     bool,
     typer.Option(
         "--resume",
-        help="Continue from the team's checkpoint, even if the command has changed or the run has finished.",
+        help="Continue this command's unfinished run despite changes, or else the latest run.",
     ),
 ]
 Rerun = Annotated[

@@ -65,5 +65,6 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
         max_nodes if is_elastic else None,
         hooks=hooks.encode() if hooks else "",
         choice=run.choice,
+        chosen_name=run.job,
     )
     return launcher.launch(spec, runtime)

@@ -181,7 +181,6 @@ VARIABLES: dict[str, tuple[str, str]] = {
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
 WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
-TRAINER_MARKER_PREFIX = "trainer-"  # of the files by which a job of release 0.11 knows its own checkpoints
 JOB_WORK_DIRECTORY = "work"  # the copy of the project, in the directory that WORKER_JOB_VARIABLE names
 QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
 SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"

@@ -37,18 +37,16 @@ class TeamOptions:
         whole_batches: The script's choice, or None if it has made none.
         uses_diloco: Whether members take their own steps, so that only the model is shared.
         program_run: The training that the options are for, if they come from ``frogzmq run --team``.
+        is_resume_requested: Whether the script has asked its framework to resume.
     """
 
     def __init__(self, caller: str, values: Mapping[str, Any], program_run: ProgramRun | None = None) -> None:
         if unknown := values.keys() - set(TEAM_OPTIONS):
             name, known = min(unknown), ", ".join(TEAM_OPTIONS)
             raise ConfigError(f"{caller}: There is no option {name}. The options of a team are {known}.")
-        if isinstance(values.get("resume"), str) and "checkpoint" not in values:
-            raise ConfigError(
-                f'{caller}: resume= needs a directory. Also pass one, as in checkpoint="out/checkpoint".'
-            )
         self._caller = caller
         self.program_run = program_run
+        self.is_resume_requested = False
         self.values = {"frozen": "verify", **values}
         self.whole_batches: bool | None = self.values.pop("whole_batches", None)
         if not isinstance(self.whole_batches, bool | None):
@@ -147,6 +145,12 @@ class TeamOptions:
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""
         shared = {} if self.uses_diloco else {name: part for name, part in parts.items() if part is not None}
+        if isinstance(self.values.get("resume"), str) and "checkpoint" not in self.values:
+            raise ConfigError(
+                f'{self._caller}: resume= needs a directory, such as checkpoint="out/checkpoint".'
+            )
         team = Team(model, optimizer, **self.values, **shared)
+        if self.is_resume_requested:
+            team._request_resume()
         team._set_caller(self._caller)
         return team

@@ -1,4 +1,4 @@
-"""Finds the runs that a trainer's team has saved, including those of releases that used marker files."""
+"""Finds the run of a program that makes a new output directory at each start."""
 
 from __future__ import annotations
 
@@ -10,59 +10,29 @@ from pathlib import Path
 
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.launches import LaunchInfo
-from frogzmq.fabric.config import RESTARTED_VARIABLE, TRAINER_MARKER_PREFIX, WORKER_JOB_VARIABLE, environment
-from frogzmq.fabric.store.checkpoints import CheckpointFiles
-from frogzmq.fabric.wire.runs import CheckpointRecord, RunChoice
-from frogzmq.team.schedule import name_of
-from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
-from frogzmq.team.state.checkpoint.resume import read_saved_run
+from frogzmq.fabric.store.runs import list_runs
+from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.team.state.checkpoint.decision import is_from
 
 _DATE_OR_TIME = re.compile(r"\d\d([-_:.]?\d\d){2}")
 _COMMAND_DIRECTORY = re.compile(r"team_[0-9a-f]{12}")  # in `lightning_logs`
 
 
-def read_run(path: Path, launch: LaunchInfo, slurm_name: str = "") -> SavedRun | None:
-    """Describe the checkpoint in ``path``. Before release 0.12, marker files had what its record has now."""
-    saved = read_saved_run(path)
-    if saved is None or saved.record.number:
-        return saved
-    command = ""
-    with suppress(OSError, ValueError):
-        command = (path / "command").read_text().strip()[:64]
-    is_own = _has_worker_marker(path.parent) or bool(slurm_name and (path / slurm_name).exists())
-    record = CheckpointRecord(
-        launch=launch.id if is_own else "",
-        number=launch.number,
-        command=command,
-        is_finished=command == "finished",
-    )
-    return saved._replace(record=record)
-
-
-def _has_worker_marker(root: Path) -> bool:
-    job = environment().get(WORKER_JOB_VARIABLE)
-    if not job or environment().get(RESTARTED_VARIABLE) != "1":
-        return False
-    names = (str(root), str(root).removeprefix(os.path.realpath(job)))
-    return any(Path(job, TRAINER_MARKER_PREFIX + name_of(name)[:16]).exists() for name in names)
-
-
 def locate_run(path: Path, launch: LaunchInfo) -> Path:
-    """Return ``path``, unless the run to resume is in a directory that differs only by a date or time."""
-    if CheckpointFiles(path).has_checkpoints():
+    """Return ``path``, unless this launch's run is in a directory that differs only by a date or time."""
+    if list_runs(path):
         return path
-    candidates = {}
+    candidates = []
     for other in find_with_any_date(path, launch):
         with suppress(OSError, ConfigError):  # it may be another user's
-            saved = read_run(other, launch)
-            if saved is not None and (saved.has_command_of(launch) or launch.choice is RunChoice.RESUME):
-                saved_at = max(file.stat().st_mtime for file in CheckpointFiles(other).manifest_paths())
-                candidates[saved.has_command_of(launch), saved_at, other] = saved
-    if not candidates:
-        return path
-    newest = max(candidates)
-    is_resumed = decide(launch, Default.SAME_COMMAND, candidates[newest]).action is Action.CONTINUE
-    return newest[-1] if is_resumed else path
+            for run in list_runs(other):
+                record = run.record
+                has_command = {launch.command, launch.team_command} & {record.command, *record.commands}
+                is_own = bool(has_command) and record.allows_seed(launch.seed)
+                is_open = (is_own and not record.is_finished) or is_from(run, launch)
+                if is_open or launch.choice is RunChoice.RESUME:
+                    candidates.append((is_open, is_own, run.paths[0].stat().st_mtime, other))
+    return max(candidates)[-1] if candidates else path
 
 
 def find_with_any_date(path: Path, launch: LaunchInfo) -> list[Path]:

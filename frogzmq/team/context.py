@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 from frogzmq.algorithms.speed import SpeedSource, measured_speed
+from frogzmq.team.launch.process import ScriptProcess, this_process
 from frogzmq.team.protocol.timeouts import Timeouts
 from frogzmq.team.session import TeamSession
 
@@ -20,12 +21,14 @@ class TeamContext:
     Attributes:
         create_session: Takes the name of a job, and returns a session that has not been opened.
         clock: Times the steps and their exchanges.
+        process: What the training runs of the member's script share.
     """
 
     timeouts: Timeouts = field(default_factory=Timeouts)
     speed: SpeedSource = measured_speed
     create_session: Callable[[str], TeamSession] = TeamSession
     clock: Callable[[], float] = time.perf_counter
+    process: ScriptProcess = field(default_factory=this_process)
 
 
 # Scripts and the trainer integrations create the ``Team``, so the context cannot be one of its arguments.

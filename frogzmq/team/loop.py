@@ -20,6 +20,7 @@ from torch import Tensor
 from frogzmq.backend.tensors.accelerator import describe_devices
 from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
 from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fabric.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
@@ -35,7 +36,8 @@ from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
 from frogzmq.team.division import Division
 from frogzmq.team.evaluation import Evaluation
-from frogzmq.team.launch.training import current_launch, own_command
+from frogzmq.team.launch.exits import has_failed
+from frogzmq.team.launch.training import begin_training
 from frogzmq.team.member import MemberOptions, RunPlan, TeamMember
 from frogzmq.team.metrics import MetricLog, heartbeat_means, monitor
 from frogzmq.team.protocol import events
@@ -44,7 +46,6 @@ from frogzmq.team.scaler import LossScaling
 from frogzmq.team.schedule import Spans
 from frogzmq.team.session import ENDED_EARLY, describe_crash
 from frogzmq.team.signals import SignalGuard
-from frogzmq.team.state.checkpoint.finishing import has_uncaught_exception
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.totals import reduce_totals
 
@@ -60,6 +61,7 @@ class LoopPlan:
     Attributes:
         has_micro_batches: Whether each item of the loop is an iterable of micro-batches.
         settings: The fields that must be equal on all members.
+        has_own_seed: Whether the script has passed the seed of the sample order.
         initial: The position of the script's own state, which applies unless there is a checkpoint.
         interrupted: The position of an earlier loop of the same ``Team`` that did not finish.
     """
@@ -71,6 +73,7 @@ class LoopPlan:
     epochs: int
     steps: int | None
     settings: dict[str, str]
+    has_own_seed: bool
     options: MemberOptions
     context: TeamContext
     initial: Position
@@ -112,6 +115,7 @@ class TrainingLoop(ABC):
         self._metrics = MetricLog()
         self._cleanup = ExitStack()  # removes the hooks
         self._skipped_samples = 0
+        self._order_seed = 0
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
         self._in_team_backward = False
@@ -194,7 +198,11 @@ class TrainingLoop(ABC):
         plan = self.plan
         seed = derive_seed(torch.initial_seed())
         assert plan.options.launch is not None
-        launch = current_launch(plan.options.launch.name)
+        process, name = plan.context.process, plan.options.launch.name
+        launch = begin_training(process, name)
+        checkpoint, project = plan.options.checkpoint, process.files(launch)
+        project.search(checkpoint.folder if checkpoint else None)
+        is_named = name.is_chosen or WORKER_JOB_VARIABLE in environment()
         seed_setting = {} if launch.seed is None else {"--seed": str(launch.seed)}
         probe = self.source.probe()
         setup = make_setup(
@@ -205,7 +213,9 @@ class TrainingLoop(ABC):
             augmented=probe.augmented,
             training_id=launch.training_id,
             is_new=launch.choice is RunChoice.NEW,
-            command=own_command(),
+            command=process.command(launch),
+            code={} if is_named else project.describe_code(),
+            order_seed=0 if plan.has_own_seed else torch.initial_seed() % (1 << 63),
         )
         limits = plan.epochs, plan.steps or UNBOUNDED_END
         return RunPlan(
@@ -217,6 +227,7 @@ class TrainingLoop(ABC):
             plan.batcher.describe(),
             launch,
             is_probed=bool(self.source.length),
+            state_bytes=plan.state.expected_bytes(),
         )
 
     def iterator(self) -> Batches:
@@ -267,7 +278,7 @@ class TrainingLoop(ABC):
             if isinstance(handled, Exception) and handled is not earlier_error and not signals.interrupted:
                 reason = describe_crash(handled)  # it still leaves cleanly, because the script may recover
                 out_of_memory.explain(handled)
-            elif os.getpid() == pid and not (signals.interrupted or has_uncaught_exception()):
+            elif os.getpid() == pid and not (signals.interrupted or has_failed()):
                 member.warn_about_unsaved_steps()
             raise
         except (Exception, KeyboardInterrupt) as error:
@@ -312,6 +323,12 @@ class TrainingLoop(ABC):
         """Seed the global generators from the run's seed. Equal ``parts`` give equal seeds."""
         setup = self.position.setup
         seed_generators(derive_seed(setup.seed if setup else 0, *parts), self._devices)
+
+    def _follow_order(self, position: Position) -> None:
+        """Take the sample order from the run at ``position``, which another process may have begun."""
+        if position.setup is not None and position.setup.order_seed != self._order_seed:
+            self._order_seed = position.setup.order_seed
+            self.source.add_to_seed(self._order_seed)
 
     @property
     def indices(self) -> list[int]:

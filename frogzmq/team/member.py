@@ -5,14 +5,15 @@ What a step computes is defined elsewhere: in ``gradients/`` for averaged gradie
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from frogzmq.backend.tensors.handoff import Handoff
-from frogzmq.errors import DeadlineExceeded, FrogError, InternalError, Mismatch
+from frogzmq.base.platform.processes import shell_command
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.launches import LaunchInfo
 from frogzmq.fabric.client.progress import progress
@@ -33,13 +34,15 @@ from frogzmq.team.protocol.samples import sample_warning
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
-from frogzmq.team.state.checkpoint import Checkpoint, finishing
+from frogzmq.team.state.checkpoint import Checkpoint, decision
 from frogzmq.team.state.checkpoint.choice import DirectoryChoice
-from frogzmq.team.state.checkpoint.decision import Action, Default
+from frogzmq.team.state.checkpoint.decision import Resume
 from frogzmq.team.state.checkpoint.resume import ReplicatedState, Start, find_start, seal
 from frogzmq.team.state.content import Content, StateChunk
 from frogzmq.team.state.transfer.donor import Donor
 from frogzmq.team.state.transfer.fetcher import StateFetcher
+
+OTHER_TEAMS_INTERVAL_S = 10.0  # how often a member looks for them while it waits for its first step
 
 ExchangeFunction = Callable[[View, GroupHandle], Content | events.SamplesAdded | None]
 """Computes a result together with the members of a view, or returns None to leave the view."""
@@ -51,7 +54,7 @@ class MemberOptions:
 
     Attributes:
         machines: None to accept the team's range.
-        run_fields: The names of the settings in which an unfinished run must equal the script to be resumed.
+        settings: Further settings that identify the run, but that members need not agree on.
     """
 
     job: str
@@ -61,8 +64,8 @@ class MemberOptions:
     checkpoint: Checkpoint | None = None
     launch: Launch | None = None
     may_follow: bool = True
-    resume: Default = Default.RESUME
-    run_fields: frozenset[str] = frozenset()
+    resume: Resume = Resume.DEFAULT
+    settings: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -76,6 +79,7 @@ class RunPlan:
         initial: The position of the script's own state.
         launch: The launch that it is a part of. It is empty for a member that is not in a ``Team``.
         is_probed: Whether the setup is meant to have fingerprints of the samples.
+        state_bytes: The space that a checkpoint needs.
     """
 
     setup: Setup
@@ -86,6 +90,7 @@ class RunPlan:
     batching: Batching = field(default_factory=Batching)
     launch: LaunchInfo = field(default_factory=LaunchInfo)
     is_probed: bool = False
+    state_bytes: int = 0
 
 
 class TeamMember:
@@ -120,12 +125,22 @@ class TeamMember:
         self._handoff = handoff
         self._plan = plan
         self._checkpoint = checkpoint = options.checkpoint
-        self._choice: DirectoryChoice | None = None  # if the script has named the directory
-        with session.meeting(options.launch) as announced:
+        self._training = Training(context.process, plan.launch, checkpoint.folder if checkpoint else None)
+        self._choice: DirectoryChoice | None = None  # if there is a checkpoint
+        self._name = options.launch.name if options.launch else None
+        with session.meeting(options.launch) as announced, ExitStack() as on_error:
             if checkpoint is not None:
-                checkpoint.serve_as(session.job.removeprefix("team "))
+                self._choice = self._create_choice(checkpoint, context, options)
+                on_error.callback(self._choice.close)
             progress.start_run(session.job)
-            self._start = start = self._find_start(options)
+            self._start = start = self._find_start()
+            stopped_with = start.position.stopped_with
+            self._stays_finished = stopped_with is not None and all(
+                limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
+            )
+            self._was_complete = self._stays_finished or is_complete(start.position)
+            if checkpoint is not None and not self._was_complete:
+                checkpoint._require_room(plan.state_bytes)
             rules = Rules(
                 session.job,
                 is_complete,
@@ -136,10 +151,7 @@ class TeamMember:
                 options.may_follow,
             )
             self._driver = driver = MachineDriver(session, partial(self._make_machine, options, rules))
-        stopped_with = start.position.stopped_with
-        self._stays_finished = stopped_with is not None and all(
-            limit <= previous for limit, previous in zip(plan.limits, stopped_with, strict=True)
-        )
+            on_error.pop_all()
         self._machine = driver.machine
         self.id = driver.id
         self._donor = Donor(driver, start.position, state.read, handoff, saves_memory=stepping.saves_memory)
@@ -149,6 +161,7 @@ class TeamMember:
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
         self._has_begun = False
+        self._look_around_at = session.now() + OTHER_TEAMS_INTERVAL_S
         self._logged_once: set[str] = set()
         self._retried_internal_error = False
         self.exchange_s = 0.0
@@ -157,41 +170,63 @@ class TeamMember:
         if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
         driver.start(self._on_tick, self._donor.answer)
-        for message in start.messages:
-            self.log(message.text, routine=message.routine)
-        if self._stays_finished:
-            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
+        self._log_start()
         if checkpoint is not None:
             checkpoint.on_error = session.report_checkpoint_error
             if checkpoint.error:
                 session.report_checkpoint_error(checkpoint.error)
 
-    def _find_start(self, options: MemberOptions) -> Start:
-        plan, checkpoint, launch = self._plan, self._checkpoint, self._plan.launch
-        choice = None
-        if checkpoint is not None and not checkpoint._is_decided:
-            choice = DirectoryChoice(
-                checkpoint.folder, launch, options.resume, plan.setup, options.run_fields
-            )
-            self._choice = choice
-            self._training = Training(choice.launch, plan.setup, checkpoint.folder, choice.remedy)
-        else:
-            self._training = Training(launch, plan.setup, checkpoint.folder if checkpoint else None)
+    def _create_choice(
+        self, checkpoint: Checkpoint, context: TeamContext, options: MemberOptions
+    ) -> DirectoryChoice:
+        plan = self._plan
+        checkpoint.serve_as(self._session.job.removeprefix("team "))
+        setup = plan.setup.model_copy(update={"settings": {**options.settings, **plan.setup.settings}})
+        request = decision.Request(plan.launch, options.resume, setup, plan.data)
+        return DirectoryChoice(checkpoint.folder, context.process, request, self._training)
+
+    def _log_start(self) -> None:
+        for message in self._start.messages:
+            self.log(message.text, routine=message.routine)
+        if self._stays_finished:
+            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
+        elif self._was_complete and self._start.position.step:
+            self.log("No step is trained, because the checkpoint's run is already complete.")
+
+    def _find_start(self) -> Start:
+        plan, choice = self._plan, self._choice
+        has_state = plan.interrupted is not None and plan.interrupted.step > 0
+        messages = choice.open(self._session.job, has_state=has_state) if choice else []
         initial = plan.initial.model_copy(update={"data": plan.data})
-        action = choice.action if choice else Action.CONTINUE
+        run = choice.decision.run if choice else None
         start = find_start(
-            self._state, plan.setup, initial, checkpoint, plan.interrupted, seed=launch.seed, action=action
+            self._state,
+            plan.setup,
+            initial,
+            self._checkpoint,
+            plan.interrupted,
+            seed=plan.launch.seed,
+            run=run,
         )
-        if self.under_worker:  # the launch's ID tells its own checkpoints from those of other runs
-            self._settle(start.position)
-        position = self._training.begin(start.position)
-        warnings = choice.warnings() if choice else []
-        return replace(start, position=position, messages=[*warnings, *start.messages])
+        self._training.report(start.position)
+        return replace(start, messages=[*messages, *start.messages])
 
     def _settle(self, position: Position) -> None:
         """Set aside the checkpoints of other runs, once ``position`` is known to be of the team's run."""
         for message in self._choice.settle(position) if self._choice else ():
-            self.log(message.text)
+            self.log(message.text, routine=message.routine)
+
+    def _look_around(self) -> None:
+        """Say how to join the teams that run this script with other arguments."""
+        self._look_around_at = self._session.now() + OTHER_TEAMS_INTERVAL_S
+        if self._name is None or self._name.is_chosen or self.under_worker:
+            return
+        for name in self._session.similar_teams():
+            launch = shell_command(["frogzmq", "run", "--job", name])
+            self.log_once(
+                f"The team {name} runs this script with other arguments, so this process trains another "
+                f'model. To join that team instead, use `{launch} ...`, or pass job="{name}".'
+            )
 
     def _make_machine(
         self, options: MemberOptions, rules: Rules, me: MemberInfo, now: float
@@ -295,16 +330,15 @@ class TeamMember:
         self._apply(self._driver.dispatch(event))
 
     def log_once(self, text: str) -> None:
-        """Log a warning about the members' data, unless it has been logged."""
+        """Log a warning, unless it has been logged."""
         if text not in self._logged_once:
             self._logged_once.add(text)
             self.log(text)
 
     def report_other_stream(self) -> None:
-        """Warn that this member's stream differs from that of the run's earlier steps."""
-        if not self._training.has_other_stream:
-            self._training.has_other_stream = True
-            self._warn_about_changes(will_train=True)
+        """Report that this member's stream differs from that of the run's earlier steps."""
+        if self._choice is not None and self.position.step == self._start.position.step:
+            self._choice.refuse_other_stream(self.position.step)
 
     def announce_loading(self, samples: LoadingSamples) -> None:
         """Tell the peer what is being loaded, so that the team learns of it even after a crash."""
@@ -318,7 +352,7 @@ class TeamMember:
         if not self._has_begun:
             self._has_begun = True
             self._settle(reply.result.position if isinstance(reply, events.ReplayStep) else self.position)
-            self._warn_about_changes(will_train=is_paused or not isinstance(reply, events.Finish))
+            self._look_around()
         if isinstance(reply, events.Finish):
             self.finishers = reply.members
             leader = reply.members[0]
@@ -329,13 +363,6 @@ class TeamMember:
         if isinstance(reply, events.RunStep):
             self._other_leader.observe(reply.view.members[0])
         return reply
-
-    def _warn_about_changes(self, *, will_train: bool = False) -> None:
-        has_trained = will_train or self._training.has_trained(self.position)
-        if self._stays_finished and not self._training.changes(self.position):  # which has been logged
-            return
-        if text := self._training.warning(self.position, has_trained=has_trained):
-            self.log(f"Warning: {text}")
 
     def result(self, request: Request, exchange: ExchangeFunction) -> Content | None:
         """Return the result of the current step or evaluation, which the caller must apply.
@@ -417,6 +444,8 @@ class TeamMember:
             case events.SealState():
                 return events.StateSealed(self._handoff.call(lambda: seal(self.position, self._state.read())))
         assert isinstance(task, events.Wait)
+        if not self._has_begun and self._session.now() >= self._look_around_at:
+            self._look_around()
         self._driver.heartbeat_arrived.wait(self._driver.timeouts.poll_interval_s)
         return events.WaitEnded()
 
@@ -436,18 +465,24 @@ class TeamMember:
             if not (is_recoverable(error) or isinstance(error, DeadlineExceeded)):
                 raise
             return events.GroupFailed(str(error))
+        setups = self._setups_of(view)
+        if self._choice is not None:
+            self._choice.add_members(setups.values())
         if self._plan.is_probed and view.rank == 0:
-            self._compare_samples(view)
+            for name, setup in setups.items():
+                if text := sample_warning(self._plan.setup, setup, name):
+                    self.log_once(text)
         return events.GroupFormed()
 
-    def _compare_samples(self, view: View) -> None:
+    def _setups_of(self, view: View) -> dict[str, Setup]:
+        """Return the setups of the other members, by name."""
         with self._driver.lock:
             known = self._machine.roster.setups
-            others = [member for member in view.members[1:] if not known.missing(member.beat.experiment)]
-            setups = {str(member): known.get(member.beat.experiment.setup) for member in others}
-        for name, setup in setups.items():
-            if text := sample_warning(self._plan.setup, setup, name):
-                self.log_once(text)
+            return {
+                str(member): known.get(member.beat.experiment.setup)
+                for member in view.members
+                if member.beat.id != self.id and not known.missing(member.beat.experiment)
+            }
 
     def _run_exchange(self, view: View, exchange: ExchangeFunction) -> Completion:
         try:
@@ -490,9 +525,10 @@ class TeamMember:
 
     def _save(self, snapshot: Content) -> None:
         assert self._checkpoint is not None
+        assert self._choice is not None
         self._is_save_due = False
         self._settle(snapshot.position)
-        changes: dict[str, Any] = {"record": self._training.record_at(snapshot.position)}
+        changes = self._choice.describe()
         if self.bad_samples:
             changes["bad_samples"] = self.bad_samples
         if self._machine.roster.status.done and self.stop_request == StopRequest.FINISH:
@@ -537,7 +573,10 @@ class TeamMember:
         is_leader = bool(self.finishers or self.has_view) and self.rank_and_size()[0] == 0
         if is_leader and self.stop_request != StopRequest.PAUSE and (text := self._other_leader.warning()):
             self.log(text)
-        with closing(self._session):  # it keeps a temporary peer running until the checkpoint is announced
+        with ExitStack() as stack:
+            stack.callback(self._session.close)  # it keeps a temporary peer running for the checkpoint
+            if self._choice is not None:
+                stack.callback(self._choice.close)
             try:
                 if self.finishers:
                     clean, reason = self._save_final_state()
@@ -546,20 +585,21 @@ class TeamMember:
                 self.withdraw(clean, reason)
                 self._donor.close()
             self.wait_for_checkpoint()
-        if self._checkpoint is not None and finishing.is_interactive():
-            finishing.confirm(self._checkpoint.folder)
-        if self.finishers and not self._plan.launch.journal and self._training.has_trained(self.position):
-            self._warn_about_changes()  # a launcher does that after the script has ended
+        if self.finishers and self._checkpoint is not None and self._checkpoint.error:
+            if self.stop_request == StopRequest.PAUSE:
+                raise ConfigError(
+                    f"The team was stopped, but this member has not saved its steps. {self._checkpoint.error}"
+                )
+            self._training.close(self.position, is_unsaved=not self._was_complete)
 
     def _save_final_state(self) -> tuple[bool, str]:
         """Return whether this member ends successfully, and the reason to give for leaving."""
         checkpoint = self._checkpoint
         step = self.position.step
         has_ended = self.stop_request != StopRequest.PAUSE
-        if checkpoint is not None:
-            if has_ended and self._choice and not self._plan.launch.command:
-                is_leader = self.finishers[0].beat.id == self.id
-                finishing.end_loop(checkpoint.folder, self.position, is_leader=is_leader)
+        if self._choice is not None:
+            if has_ended:
+                self._choice.end_loop(self.position, is_leader=self.finishers[0].beat.id == self.id)
             self._save(self._donor.snapshot())
         if has_ended:
             return True, "done"

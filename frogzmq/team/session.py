@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 from frogzmq.base.logs import log_routine
@@ -18,13 +19,14 @@ from frogzmq.fabric.client.handles import PendingReply
 from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.fabric.client.lifecycle import summarize_error
 from frogzmq.fabric.client.progress import progress
+from frogzmq.fabric.client.snapshot import PeerSnapshot
 from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.fabric.wire.limits import TEAM_MEMBERS
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.groups import JoinGroup
 from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived, LoadingSamples, SendHeartbeat
-from frogzmq.fabric.wire.messages.jobs import JobJoin
+from frogzmq.fabric.wire.messages.jobs import JobJoin, ParticipantState
 from frogzmq.fabric.wire.messages.pairing import AdmitMachines, Enroll
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.progress_bars import above_progress_bars
@@ -36,6 +38,7 @@ logger = logging.getLogger(__name__)
 # Python closes a loop's generator in the same way after `break` and after an exception in the loop's body. It
 # does so before `sys.excepthook` runs, and the other members cannot wait for that.
 ENDED_EARLY = "its training loop ended early, either on purpose or with an error (see its output)"
+_ARGUMENTS_DIGEST = re.compile(r"-[0-9a-f]{6}$")
 
 
 def describe_crash(error: BaseException) -> str:
@@ -134,6 +137,17 @@ class TeamSession:
     def who(self) -> Identity:
         """The identity of this machine's current peer."""
         return self._control.welcome.who
+
+    def similar_teams(self) -> list[str]:
+        """Return the running teams whose default names differ from this one's only in the arguments."""
+        with suppress(FrogError):  # the heartbeats report a lost peer
+            jobs = PeerSnapshot.parse(self._steps.peek()).jobs
+            others = {job.name for job in jobs if job.pids(ParticipantState.MEMBER)} - {self.job}
+            script = _ARGUMENTS_DIGEST.sub("", self.job)
+            return sorted(
+                name.removeprefix("team ") for name in others if _ARGUMENTS_DIGEST.sub("", name) == script
+            )
+        return []
 
     def now(self) -> float:
         return time.monotonic()

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Literal, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary, WeakSet, proxy
 
@@ -16,9 +17,11 @@ from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.backend import lone_ranks
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
+from frogzmq.fabric.client.launches import LaunchInfo
 from frogzmq.fabric.config import as_range, environment
 from frogzmq.fabric.store.checkpoints import CheckpointFiles
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
+from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.hooks import QuantizedState, Report
 from frogzmq.streaming.collector import is_streamable
@@ -37,15 +40,14 @@ from frogzmq.team.member import MemberOptions
 from frogzmq.team.metrics import as_weight
 from frogzmq.team.protocol.encodings import BFLOAT16_BITS
 from frogzmq.team.protocol.requirements import MachineRange
-from frogzmq.team.setup.fields import config_settings
+from frogzmq.team.setup.fields import config_settings, portable_settings
 from frogzmq.team.state.best import BestWeights
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.decision import Default
+from frogzmq.team.state.checkpoint.decision import Resume
 from frogzmq.team.state.shared import SharedState
 
 # The (thread, job) of every iterator that is still referenced. A notebook can keep an abandoned one alive.
 _iterators: WeakKeyDictionary[Batches, tuple[int, str]] = WeakKeyDictionary()
-_RESUME = {"always": Default.RESUME, "never": Default.NEW, "unfinished": Default.UNFINISHED}
 
 
 @runtime_checkable
@@ -104,17 +106,18 @@ class Team:
             a scheduler, a `GradScaler` or `BestWeights`. Their checkpoint keys are `part3`, `part4` and so
             on. They are not allowed with DiLoCo.
         job: The name by which members find each other. Defaults to the launcher's `--job` or `--rdzv-id`, and
-            otherwise to the script's file name. Under torchrun, Slurm and Ray, the default also identifies
-            the launch.
+            otherwise to the script's file name and a digest of its arguments. Under torchrun, Slurm and Ray,
+            the default also identifies the launch. With a name, members may differ in arguments and code.
         nnodes: The number of machines, or a range such as `"2:8"`. With fewer, the team waits. Machines
             beyond the maximum wait on standby. Defaults to the launcher's `--nnodes`, then to that of the
             other members, and otherwise to any number.
         checkpoint: A directory on this machine, or a `Checkpoint` to choose the interval. A directory is
             written every 60 seconds, or less often if the state is large.
-        resume: Which run in that directory to resume. `"unfinished"` resumes only a run that has not
-            finished, and had the same command, model and initial optimizer settings. `"always"` resumes any
-            run, even a finished one, and `"never"` none. A new run sets the earlier one aside. The options
-            `--new` and `--resume` of `frogzmq run` take precedence, and a running team is always joined.
+        resume: Overrides the default, which is to continue the unfinished run that has this command and these
+            settings, to refuse if only its code or data have changed, and otherwise to begin a new run.
+            `"always"` continues this command's unfinished run, or else the latest run, with the script's
+            settings. `"never"` starts over. `"unfinished"` is like the default, but also continues where the
+            code cannot be compared, as in a notebook. `frogzmq run --new` and `--resume` take precedence.
         alone: What to do after losing half of the members or more, as in a network partition. With
             `"continue"`, each side keeps training, and the side with fewer steps rolls back when they
             reconnect. With `"wait"`, such a side waits. Members that left their loop do not count as lost.
@@ -125,8 +128,6 @@ class Team:
             change the result. By default, exact gradients are averaged in every step.
         config: Settings that identify the experiment, such as a dict, a dataclass or an `argparse.Namespace`.
             A member with a different `config` is refused. Leave out values that depend on the machine.
-        resume_settings: Whose learning rate, other hyperparameters and schedule apply if the script's differ
-            from the checkpoint's. With `"checkpoint"`, a warning lists the differences.
         frozen: How to treat the parameters that are frozen now, such as the base model of a LoRA adapter.
             With `"share"`, they are saved in checkpoints, and a joining member's are replaced by the team's.
             With `"verify"`, they are only compared by digest, and a member or checkpoint with different
@@ -147,7 +148,7 @@ class Team:
 
     Example:
         ```python
-        team = frogzmq.Team(model, optimizer, scheduler, checkpoint="out/checkpoint", resume="unfinished")
+        team = frogzmq.Team(model, optimizer, scheduler, checkpoint="out/checkpoint")
         for x, y in team.batches(dataset, global_batch_size=256, epochs=10):
             team.backward(loss_fn(model(x), y))
             optimizer.step()
@@ -164,12 +165,11 @@ class Team:
         job: str | None = None,
         nnodes: int | str | None = None,
         checkpoint: Checkpoint | str | os.PathLike[str] | None = None,
-        resume: Literal["always", "never", "unfinished"] = "always",
+        resume: Literal["always", "never", "unfinished"] | None = None,
         alone: Literal["continue", "wait"] = "continue",
         timeout: float = 1800.0,
         exchange: Literal["bf16"] | QuantizedState | OuterExchange | None = None,
         config: Any = None,
-        resume_settings: Literal["checkpoint", "script"] = "checkpoint",
         frozen: Literal["share", "verify"] | None = None,
         follow: bool = True,
         **named: Any,
@@ -179,17 +179,14 @@ class Team:
         if _has_state(config):
             named["config"], config = config, None
         if _has_state(resume):
-            named["resume"], resume = resume, "always"
-        if _has_state(resume_settings):
-            named["resume_settings"], resume_settings = resume_settings, "checkpoint"
+            named["resume"], resume = resume, None
         if _has_state(frozen):
             named["frozen"], frozen = frozen, None
         if _has_state(follow):
             named["follow"], follow = follow, True
         if frozen is None:
             frozen = "verify" if isinstance(model, nn.Module) and is_streamable(model) else "share"
-        _check_choice("resume", resume, *_RESUME)
-        _check_choice("resume_settings", resume_settings, "checkpoint", "script")
+        _check_choice("resume", resume, "always", "never", "unfinished", None)
         _check_choice("frozen", frozen, "share", "verify")
         _check_choice("follow", follow, True, False)
         if isinstance(exchange, OuterExchange) and (more or named):
@@ -209,9 +206,6 @@ class Team:
             machine_range = as_range(machines, "FROGZMQ_NNODES")
         name = team_name(job)
         lone_ranks.on_team_created()
-        run_fields = self._state.model_fields
-        if resume_settings == "checkpoint":
-            run_fields |= self._state.optimizer_fields
         self._options = MemberOptions(
             job=derive_job_name("team", qualify_job_name(name.text)),
             timeout_s=float(timeout),
@@ -220,13 +214,11 @@ class Team:
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
             launch=Launch(name, float(timeout)),
             may_follow=follow,
-            resume=_RESUME[resume],
-            run_fields=run_fields,
+            resume=Resume(resume),
         )
         if self._options.checkpoint is not None:
             CheckpointFiles(self._options.checkpoint.folder).claim()
-        self._use_script_settings = resume_settings == "script"
-        self._settings = config_settings(config) | self._state.settings | {"resume_settings": resume_settings}
+        self._settings = config_settings(config) | self._state.settings
         if machine_range is not None:
             self._settings["nnodes"] = "{}:{}".format(*machine_range)
         self._loop: TrainingLoop | None = None
@@ -248,7 +240,7 @@ class Team:
         *,
         steps: int | None = None,
         shuffle: bool = True,
-        seed: int = 0,
+        seed: int | None = None,
         micro_batch_size: int | None = None,
         whole_batches: bool | Division = False,
         accumulation_steps: int | None = None,
@@ -288,7 +280,8 @@ class Team:
                 members.
             shuffle: Whether to reshuffle a map-style dataset in every epoch. An iterable dataset must shuffle
                 itself. Its `set_epoch` method is called if it has one.
-            seed: The seed of the sample order. The seeds of the steps derive from `torch.initial_seed()`.
+            seed: The seed of the sample order. By default, it is the run's seed, from which the seeds of the
+                steps also derive: `torch.initial_seed()` of the member that began the run.
             micro_batch_size: The most samples that this member computes at once. It can differ between
                 members. Each item is then an iterable of micro-batches, whose gradients are accumulated.
             whole_batches: Whether to give members only whole micro-batches, which have the same samples as in
@@ -332,7 +325,7 @@ class Team:
         division = as_division(whole_batches, has_micro_batches)
         sizes = BatchSizes(global_batch_size, batch, micro_batch_size, accumulation_steps)
         sizes.check(division, has_batch_sampler)
-        check_integer("seed", seed, 0)
+        check_integer("seed", 0 if seed is None else seed, 0)
         for name, limit in (("epochs", epochs), ("steps", steps)):
             check_integer(name, 1 if limit is None else limit, 1)
         if self._loop is not None and self._loop.is_finished:
@@ -341,7 +334,9 @@ class Team:
                 "epoch. Pass epochs=N, and put end-of-epoch work under `if team.is_epoch_end:` in the loop. "
                 "To train again, create a new Team."
             )
-        batcher = Batcher.create(make_source(dataset, seed, shuffle, loader), sizes, division, self.model)
+        batcher = Batcher.create(
+            make_source(dataset, seed or 0, shuffle, loader), sizes, division, self.model
+        )
         owner = threading.get_ident(), self._options.job
         self.leave()
         for abandoned in [other for other, other_owner in list(_iterators.items()) if other_owner == owner]:
@@ -367,6 +362,7 @@ class Team:
             | self._exchange_settings()
             | self._settings
             | self._state.base.start(),  # not earlier, because a script may load weights until now
+            has_own_seed=seed is not None,
             options=self._options,
             context=current_context(),
             initial=Position(step=step, epoch=epoch, pool=pool),
@@ -381,6 +377,15 @@ class Team:
     def _set_caller(self, caller: str) -> None:
         """Make advice about options name ``caller``, the integration to which the script passes them."""
         self._state.base.caller = caller
+
+    def _add_settings(self, values: Mapping[str, Any]) -> None:
+        """Let a framework's options identify the run, like the team's own settings."""
+        self._options = replace(self._options, settings=portable_settings(values))
+
+    def _request_resume(self) -> None:
+        """Continue the latest run with its own learning rate, as a framework's request to resume does."""
+        if self._options.resume is not Resume.ALWAYS:
+            self._options = replace(self._options, resume=Resume.FRAMEWORK)
 
     def _skip_to(self, step: int, epoch: int, micro_batches: int) -> None:
         """Start after ``step`` steps and ``micro_batches`` of ``epoch``, where a framework has resumed."""
@@ -398,9 +403,11 @@ class Team:
         exchange = self._exchange
         if isinstance(exchange, OuterExchange):
             return DiLoCoLoop(plan, exchange.for_team(self.model), exchange.report, self._loop)
+        choice = (LaunchInfo.inherited() or LaunchInfo()).choice
+        use_script_settings = choice is RunChoice.RESUME or self._options.resume is Resume.ALWAYS
         if isinstance(exchange, QuantizedState):
-            return GradientLoop(plan, exchange.bits, self._use_script_settings)
-        return GradientLoop(plan, BFLOAT16_BITS if exchange else None, self._use_script_settings)
+            return GradientLoop(plan, exchange.bits, use_script_settings)
+        return GradientLoop(plan, BFLOAT16_BITS if exchange else None, use_script_settings)
 
     def backward(self, loss: Tensor, weight: float | Tensor | None = None) -> None:
         """Run the backward pass, and average the gradients and the loss over the team.
@@ -498,8 +505,8 @@ class Team:
     def stop(self) -> None:
         """End the run on all members after the current step, and write a final checkpoint.
 
-        Any member can call this. Let the loop end by itself afterward, without `break`. If the run is
-        resumed, it stays finished unless `epochs` or `steps` was raised. A call is ignored in a step that
+        Any member can call this. Let the loop end by itself afterward, without `break`. If a resume is
+        requested, it stays finished unless `epochs` or `steps` was raised. A call is ignored in a step that
         this member discards because the team took it without this member.
 
         Raises:
@@ -689,7 +696,7 @@ class Team:
     def is_paused(self) -> bool:
         """Whether `frogzmq stop` ended the loop, so that the run resumes when the script is started again.
 
-        Check it after the loop, before work that needs a finished model.
+        Check it after the loop, before work that needs a finished model. The script ends at its next loop.
         """
         loop = self._loop
         return loop is not None and loop.is_finished and loop.member.stop_request == StopRequest.PAUSE

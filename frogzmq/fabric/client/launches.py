@@ -6,17 +6,16 @@ their training runs begins or ends. The local launcher and the worker read the j
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from frogzmq.base.platform.processes import shell_command
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.client.recipes import describe_changes
 from frogzmq.fabric.config import LAUNCH_VARIABLE, environment
-from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.runs import LoopState, RunChoice, TrainingReport
+from frogzmq.fabric.wire.runs import Refusal, RunChoice, TrainingReport
 
 _JOURNAL_NAME = "trainings-{}.jsonl"
 
@@ -27,11 +26,14 @@ class LaunchInfo(BaseModel):
     model_config = ConfigDict(frozen=True, defer_build=True)
 
     id: str = ""  #: The same after restarts and retries.
+    job: str = ""  #: The value of ``--job``, without ``--on``.
     choice: RunChoice = RunChoice.DEFAULT
-    recipe: dict[str, str] = {}
-    command: str = ""  #: As in a ``CheckpointRecord``.
+    shares: dict[str, str] = {}  #: The entries of a recipe for the data of ``--share``.
+    command: str = ""  #: A digest of the launcher's program and its arguments.
+    team_command: str = ""  #: With ``--team``, the ``command`` of its ``Hooks``.
     seed: int | None = None  #: As in a ``CheckpointRecord``.
     directory: str = ""  #: The launcher's working directory.
+    output: str = ""  #: On a worker, the directory of ``--output``.
     journal: str = ""  #: The path of this process's journal.
     number: int = 1  #: That of the training run that is about to begin. The process counts them.
 
@@ -62,6 +64,8 @@ class JournalEntry(BaseModel):
     report: TrainingReport
     is_leader: bool = False  #: Whether this process led when the loop ended.
     checkpoint: str = ""  #: The checkpoint's directory, if there is one.
+    lineage: str = ""  #: That of the state at the time of the report.
+    is_unsaved: bool = False  #: Whether its last checkpoint could not be written.
 
 
 def journal_path(directory: Path, local_rank: int) -> Path:
@@ -95,20 +99,17 @@ def read_report(directory: Path) -> TrainingReport | None:
 
 
 def combine_reports(reports: Iterable[TrainingReport]) -> TrainingReport | None:
-    """Return the furthest report with the changes of them all, or None if there is none."""
-    ordered = sorted(reports, key=lambda report: (report.progress, report.step))
-    if not ordered:
-        return None
-    warned = [report for report in ordered if report.changed]
-    changed = list(dict.fromkeys(name for report in warned for name in report.changed))
-    has_trained = any(report.has_trained for report in warned or ordered)
-    changes = {"changed": changed[: limits.RECIPE_CHANGES], "has_trained": has_trained}
-    return ordered[-1].model_copy(update=changes)
+    """Return the furthest report, or None if there is none."""
+    return max(reports, key=lambda report: (report.progress, report.step), default=None)
 
 
-def last_warning(report: TrainingReport | None) -> str:
-    """Return what a launcher says at the end about a changed or complete run, or an empty string."""
-    if report is None:
-        return ""
-    was_complete = report.state is LoopState.ENDED and report.step > 0 and not report.has_trained
-    return describe_changes(report.changed, has_trained=not was_complete)
+def explain_refusal(refusal: Refusal, arguments: Sequence[str]) -> str:
+    """Return the reason, and the commands to use instead of ``frogzmq`` with these ``arguments``."""
+    if "run" not in arguments:  # another command is following the job
+        return refusal.explain("repeat `frogzmq run` with --resume", "repeat it with --new")
+    end = arguments.index("run") + 1
+    to_resume, to_start_over = (
+        shell_command(["frogzmq", *arguments[:end], option, *arguments[end:]])
+        for option in ("--resume", "--new")
+    )
+    return refusal.explain(to_resume, to_start_over)

@@ -3,7 +3,8 @@
 ``chunks/DIGEST``       tensor data, shared by all checkpoints that contain it
 ``step-N.json``         the manifest of the checkpoint for step N
 ``step-N.superseded``   a manifest from before a rollback, kept until training reaches step N
-``step-N.previous``     a manifest of the run that a new one has replaced, kept until another is replaced
+``set-aside/N/``        an earlier run, with its own manifests and chunks (see ``runs``)
+``_run-*.lock``         held by each member that is using the directory
 ``step-N.finishing``    an empty file, until the leader's code after the loop has succeeded
 ``step-N.damaged``      a manifest that could not be loaded
 ``HOST-RANDOM.pending`` a copy of the manifest that a process is saving
@@ -27,6 +28,7 @@ import logging
 import os
 import platform
 import re
+import shutil
 import threading
 import time
 from collections import deque
@@ -44,6 +46,7 @@ from frogzmq.base.platform import files, forks
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.fabric.runtime.directories import machine_name
 from frogzmq.fabric.store.checkpoint_owner import claim_for_sweep_line
+from frogzmq.fabric.wire.runs import CheckpointRecord
 from frogzmq.fabric.wire.team import StateManifest
 
 logger = logging.getLogger("frogzmq.store.checkpoints")
@@ -53,7 +56,7 @@ T = TypeVar("T")
 # In a trainer's output directory. Trainer does not upload names that start with an underscore to the Hub.
 CHECKPOINT_DIRECTORY = "_team"
 KEPT_CHECKPOINTS = 2
-PREVIOUS_SUFFIX = ".previous"
+PREVIOUS_SUFFIX = ".previous"  # of the manifests that release 0.13 has set aside
 DISK_TIMEOUT_S = 600.0  # for one save, by this process or by another that shares the directory
 ABANDONED_AFTER_S = 3600.0  # the age at which another machine's pending manifest is ignored
 CONCURRENT_WRITES = 32  # the threads mostly wait for fsync, which file systems can batch
@@ -108,7 +111,7 @@ class CheckpointFiles:
         except OSError as error:
             if isinstance(error, FileExistsError) or not os.path.isdir(self.directory):
                 raise self._cannot("store", error) from None
-            return f"{self._cannot('store', error)} Training progress will not be saved on this machine."
+            return str(self._cannot("store", error))
         return ""
 
     def _cannot(self, verb: str, error: OSError) -> ConfigError:
@@ -307,39 +310,31 @@ class CheckpointFiles:
                         renamed.name,
                     )
 
-    def switch_run(self, belongs: Callable[[StateManifest], bool]) -> list[Path]:
-        """Make the manifests that belong to a run the current ones. Return the new paths of the others.
+    def copy_from(self, source: CheckpointFiles, paths: Iterable[Path]) -> None:
+        """Add these manifests of ``source``, and link their chunks. Use this within ``editing``."""
+        texts = {path.stem: path.read_bytes() for path in paths}
+        manifests = _parse(texts.values())
+        is_known = len(manifests) == len(texts)  # otherwise any chunk may be needed
+        self._chunk_directory.mkdir(parents=True, exist_ok=True)
+        for digest in _digests(manifests) if is_known else os.listdir(source._chunk_directory):
+            with _unless_deleted():
+                _link_or_copy(source.chunk_path(digest), self.chunk_path(digest))
+        files.sync_directory(self._chunk_directory)
+        for stem, text in texts.items():
+            write_atomic(self.directory / f"{stem}.json", text.decode(errors="replace"), "checkpoint")
+        files.sync_directory(self.directory)
 
-        Those become the previous run, and replace the one that there was.
-        """
-        with self._editing():
-            current, previous = self._read_manifests(), self._read_manifests(PREVIOUS_SUFFIX)
-            others = sorted(current.keys() - _select(current, belongs))  # a crash leaves the newest in place
-            restored = _select(previous, belongs)
-            for path in previous:
-                if path in restored:
-                    files.replace(path, path.with_suffix(".superseded"))  # both runs may have this step
-                elif others:
-                    files.remove(path)
-            for path in others:
-                files.replace(path, path.with_suffix(PREVIOUS_SUFFIX))
-            for path in restored:
-                files.replace(path.with_suffix(".superseded"), path.with_suffix(".json"))
-        return [path.with_suffix(PREVIOUS_SUFFIX) for path in others]
-
-    def mark_finished(self, lineage: str | None = None) -> None:
-        """Record in the newest checkpoint that its program has ended well, unless it has another lineage."""
-        with self._editing():
-            for path, manifest, _ in self.saved()[:1]:
-                record = manifest.position.record
-                if record is not None and lineage in (None, manifest.position.lineage):
-                    record = record.model_copy(update={"is_finished": True})
-                    position = manifest.position.model_copy(update={"record": record})
-                    text = manifest.model_copy(update={"position": position}).model_dump_json()
-                    write_atomic(path, text, "checkpoint")
+    def mark_finished(self) -> None:
+        """Record in the newest checkpoint that no command continues it. Use this within ``editing``."""
+        for path, manifest, _ in self.saved()[:1]:
+            record = (manifest.position.record or CheckpointRecord()).model_copy(update={"is_finished": True})
+            position = manifest.position.model_copy(update={"record": record})
+            text = manifest.model_copy(update={"position": position}).model_dump_json()
+            write_atomic(path, text, "checkpoint")
 
     @contextmanager
-    def _editing(self) -> Iterator[None]:
+    def editing(self) -> Iterator[None]:
+        """Keep other processes from saving or loading, and report errors as ``ConfigError``."""
         try:
             with self._locked():
                 yield
@@ -348,7 +343,8 @@ class CheckpointFiles:
 
     def _prune_manifests(self, saved: Path) -> None:
         for path in self.manifest_paths()[KEPT_CHECKPOINTS:]:
-            if path != saved:  # it is not the newest if another process that shares the directory is ahead
+            # ``saved`` is not the newest if another process that shares the directory is ahead.
+            if path != saved and not is_initial_state(path):
                 files.remove(path)
         for rank, path in enumerate(self.manifest_paths(".superseded")):
             if path.stem <= saved.stem or rank >= KEPT_CHECKPOINTS:
@@ -406,6 +402,26 @@ class CheckpointFiles:
                 yield _lock_file(file.fileno(), lock_path, deadline)
         finally:
             thread_lock.release()
+
+
+def is_initial_state(path: Path) -> bool:
+    """Return whether a manifest is that of a state from which every new run in its directory starts."""
+    with _unless_deleted():
+        if path.stem == f"step-{0:012}":
+            return any(not manifest.position.data for manifest in _parse([path.read_bytes()]))
+    return False
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """Replace ``target``, which may be the remainder of an interrupted write."""
+    draft = target.with_suffix(f".{os.urandom(4).hex()}")
+    try:
+        os.link(source, draft)
+    except OSError:  # the file system has no hard links
+        shutil.copyfile(source, draft)
+        files.sync_file(draft)
+    files.replace(draft, target)
+    files.remove(draft)  # it remains if both were links to one file
 
 
 @contextmanager

@@ -1,7 +1,8 @@
 """Which launch has trained a checkpoint, and what a machine reports about its training runs.
 
-A *launch* is one ``frogzmq run`` or one Slurm job, with all its restarts and retries. Its *recipe* has the
-digests of what it trains. A *training run* is one loop of a team, and a program can have several.
+A *launch* is one ``frogzmq run``, Slurm job, Ray job or torchrun invocation, with all its restarts and
+retries. A *recipe* has the digests of files. A *training run* is one loop of a team, and a program can have
+several.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from pydantic import Field
 
 from frogzmq.base.compat import StrEnum
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.messages.base import U63, HexId, Name, WireModel
+from frogzmq.fabric.wire.messages.base import U63, HexId, Name, Text, WireModel
 
 Recipe = Annotated[dict[Name, Name], Field(max_length=limits.RECIPE_ENTRIES)]
 """Digests by the name that users see, such as ``train.py``. Only names that both sides have are compared."""
-Changes = Annotated[list[Name], Field(max_length=limits.RECIPE_CHANGES)]  #: Names from a ``Recipe``.
+Names = Annotated[list[Name], Field(max_length=limits.TEAM_MEMBERS)]
 
 
 class RunChoice(StrEnum):
@@ -32,16 +33,33 @@ class CheckpointRecord(WireModel):
 
     launch: Name = ""  #: The launch that has saved it. Empty without a launcher.
     number: U63 = 0  #: The number of the training run in that launch's program, from 1.
-    first_step: U63 = 0  #: The step at which that launch began or resumed the run.
-    command: Name = ""  #: A digest of the program, its arguments and their configuration, if it is known.
-    recipe: Recipe = Field(default={})  #: That of the latest launch that has trained a step.
-    changed: Changes = Field(default=[])  #: What was different during earlier steps.
-    is_finished: bool = False  #: If the command is known, whether the program has ended well.
+    earlier_loops: U63 = 0  #: The number of loops that the script had ended in this directory before.
+    command: Name = ""  #: A digest of the launcher's command, or else of the script's.
+    commands: Names = Field(default=[])  #: The ``Setup.command`` of each member. Release 0.13 lacks it.
+    trainings: Names = Field(default=[])  #: The ``Setup.training_id`` of each member.
+    recipe: Annotated[dict[Name, Name], Field(max_length=limits.RECORDED_FILES)] = Field(default={})
+    """The digests of the script's code and data, by their paths relative to ``base``."""
+    base: Text = "."  #: The script's directory, relative to the working directory of its launch.
+    is_finished: bool = False  #: Whether its program has ended well, or ``--new`` has replaced the run.
     seed: U63 | None = None  #: With ``--team``, the seed with which the program started.
+    first_step: U63 = Field(default=0, exclude=True)  #: Only stored records have it. It is ignored.
+    changed: Names = Field(default=[], exclude=True)  #: Likewise.
 
     def allows_seed(self, seed: int | None) -> bool:
         """Return whether a launch with this seed may continue the run. None is compatible with any seed."""
         return self.seed is None or seed is None or seed == self.seed
+
+
+class Refusal(WireModel):
+    """Why a launch needs ``--resume`` or ``--new``."""
+
+    reason: Text
+    can_resume: bool = True  #: False if the run cannot continue with the change.
+
+    def explain(self, to_resume: str, to_start_over: str) -> str:
+        """Return the reason, followed by those of the two remedies that work."""
+        resuming = f"\nTo keep its steps and continue: {to_resume}" if self.can_resume else ""
+        return f"{self.reason}{resuming}\nTo start over: {to_start_over}"
 
 
 class LoopState(StrEnum):
@@ -60,8 +78,9 @@ class TrainingReport(WireModel):
     state: LoopState = Field(strict=False)
     step: U63 = 0  #: The team's step at the time of the report.
     leader: HexId | None = None  #: Once the loop has ended, the machine of the member that then led.
-    changed: Changes = Field(default=[])  #: What differs from the recipe of the run that it continues.
-    has_trained: bool = False  #: Whether its launch has added a step to that run.
+    refusal: Refusal | None = None  #: Why the loop has not begun.
+    changed: Names = Field(default=[], exclude=True)  #: Only stored reports have it. It is ignored.
+    has_trained: bool = Field(default=False, exclude=True)  #: Likewise.
 
     @property
     def progress(self) -> tuple[int, int]:

@@ -60,7 +60,10 @@ class Setup(WireModel):
     run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
     training_id: Name = ""  #: The launch's ID and this training run's number. Empty if unknown.
     is_new: bool = False  #: Whether that launch has ``--new``.
-    command: Name = ""  #: A digest of the script's command line. A difference gives at most a warning.
+    command: Name = ""  #: A digest of the script's command line. It is not compared.
+    code: dict[Name, Name] = Field(default={})
+    """Digests of the script's files, by name. They must be equal. Empty if the user has named the job."""
+    order_seed: U63 = 0  #: Is added to the ``seed`` of the sample order. It is not compared.
 
 
 class Position(WireModel):
@@ -86,7 +89,8 @@ class Position(WireModel):
     stopped_with: tuple[U63, U63] | None = None
     """Only in a checkpoint: the ``(epochs, steps)`` limits of a run that ``Team.stop()`` ended."""
     bad_samples: BadSamples = Field(default=[])  #: Only in a checkpoint.
-    record: CheckpointRecord | None = None  #: In a checkpoint, and in a state that was loaded from one.
+    record: CheckpointRecord | None = None  #: Only in a checkpoint.
+    latest_setup: Setup | None = None  #: Only in a checkpoint: the setup of the script that has saved it.
     stream_digest: U63 | None = None
     """A digest of the labels and token ids that a stream has yielded before the last range of ``pool``."""
     epoch_loss: tuple[U63, float, float] | None = None

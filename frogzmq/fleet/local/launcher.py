@@ -76,7 +76,6 @@ DEPARTED_EXIT_TIMEOUT_S = 10.0
 FAILURE_KEY = "failed"
 STOP_KEY = "stop"  # is set when any launcher receives a terminating signal
 KILL_KEY = "kill"  # is set after a second Ctrl-C
-SOURCE_SUFFIXES = (".py", ".yaml", ".yml", ".toml")  # of the files in the working directory that a recipe has
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
 
 
@@ -89,7 +88,7 @@ class LaunchSpec:
     each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
     ``for_worker``, the output is a worker's log, and the launching machine announces the start and the end.
     ``hooks`` is empty, or the encoded ``Hooks`` of an unedited program. A worker passes ``launch_id``, which
-    is the same on all machines, the ``recipe`` of the files that were shipped, and any ``sweep_line``.
+    is the same on all machines, the ``recipe`` of the files that were shipped, ``output`` and ``sweep_line``.
     """
 
     command: Sequence[str]
@@ -105,6 +104,8 @@ class LaunchSpec:
     choice: str = RunChoice.DEFAULT
     launch_id: str = ""
     recipe: Mapping[str, str] = field(default_factory=dict)
+    chosen_name: str = ""  #: The value of a local ``--job``.
+    output: str = ""
     sweep_line: int = 0
 
 
@@ -124,8 +125,7 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
             )
         trainings = Trainings(info, Path(journals))
         exit_code = _run(replace(spec, command=command), trainings, runtime)
-        trainings.conclude(exit_code, for_worker=spec.for_worker)
-    return exit_code
+        return trainings.conclude(exit_code, for_worker=spec.for_worker)
 
 
 def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> int:
@@ -147,19 +147,19 @@ def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> int:
 def describe_launch(spec: LaunchSpec) -> LaunchInfo:
     """Return what the processes need to know to choose between a new run and a resume."""
     words = spec.command[2:] if spec.command[1] == "-m" else spec.command[1:]
-    recipe = spec.recipe
-    if not spec.for_worker:  # other files in this directory may be results
-        sources = [path.name for suffix in SOURCE_SUFFIXES for path in sorted(Path().glob(f"*{suffix}"))]
-        recipe = recipes.bounded(recipes.describe_named_files([*words, *sources]))
     hooks = Hooks.decode(spec.hooks) if spec.hooks else None
-    arguments = [*words[1:], *hooks.batch_flags] if hooks else words[1:]
     return LaunchInfo(
         id=spec.launch_id or secrets.token_hex(16),
         choice=RunChoice(spec.choice),
-        recipe={**recipes.describe_command(words[0], arguments), **recipe},
-        command=hooks.command if hooks and hooks.mode == "team" else "",
+        shares={
+            name: digest for name, digest in spec.recipe.items() if name.startswith(recipes.SHARE_PREFIX)
+        },
+        command=recipes.identify_command(words[0], words[1:]),
+        team_command=hooks.command if hooks and hooks.mode == "team" else "",
         seed=hooks.seed if hooks else None,
         directory=os.getcwd(),
+        output=spec.output,
+        job=spec.chosen_name,
     )
 
 

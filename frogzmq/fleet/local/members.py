@@ -121,6 +121,7 @@ class MemberLauncher:
             del self._watched[rank]
             text = f"{self._name(process)} {process.describe_as_predicate()}"
             was_refused = code == EXIT_REFUSED and HOOKS_VARIABLE in self._env
+            was_refused |= self._trainings.was_refused(rank)
             self._handle(restarts.Exited(rank, code, text, was_refused))
 
     def _query_peer(self) -> restarts.Observed | None:

@@ -146,7 +146,7 @@ class RestartPolicy:
         rank.code, rank.cause, rank.decide_at = event.code, event.text, now + RESTART_DELAY_S
         if event.was_refused and self._may_restart:
             rank.state = State.ENDED
-            return [_refusal(rank, "that code means a problem with its arguments or data")]
+            return [_refusal(rank, "it has a problem with its arguments or data")]
         has_restarts_left = rank.restarts < self._max_restarts
         rank.state = State.CRASHED if self._may_restart and has_restarts_left else State.ENDED
         if self._may_restart and not has_restarts_left:

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.base.platform import files
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client.launches import (
+    JournalEntry,
     LaunchInfo,
     combine_reports,
+    explain_refusal,
     journal_path,
-    last_warning,
     read_journal,
     read_journals,
 )
 from frogzmq.fabric.config import LAUNCH_VARIABLE
 from frogzmq.fabric.store.checkpoints import CHECKPOINT_DIRECTORY, CheckpointFiles
+from frogzmq.fabric.store.runs import finish_run
 from frogzmq.fabric.wire.runs import CheckpointRecord, LoopState, RunChoice
+from frogzmq.fleet.commands import EXIT_CHECK_FAILED, EXIT_INTERRUPTED
 from frogzmq.fleet.local.output import print_status
 from frogzmq.integrations.programs.hooks import STARTS_VARIABLE
 
@@ -60,27 +64,42 @@ class Trainings:
         last_number = max((entry.report.number for entry in read_journals(self._directory)), default=0)
         return any(entry.is_leader and entry.report.number == last_number for entry in entries)
 
-    def conclude(self, exit_code: int, *, for_worker: bool) -> None:
-        """Record that a program under ``--team`` has ended well, and print the launch's last warning."""
+    def was_refused(self, local_rank: int) -> bool:
+        """Return whether this process needs ``--new`` or ``--resume``, so that a restart would not help."""
+        return any(entry.report.refusal for entry in read_journal(journal_path(self._directory, local_rank)))
+
+    def conclude(self, exit_code: int, *, for_worker: bool) -> int:
+        """Record whether the program has ended well, print the last lines, and return the launcher's code."""
         entries = read_journals(self._directory)
         report = combine_reports(entry.report for entry in entries)
         if report is None:
             if not exit_code and self._launch.choice is not RunChoice.DEFAULT:
                 print_status(f"warning: --{self._launch.choice} had no effect, because no Team has trained.")
-            return
-        if not exit_code and report.state is LoopState.ENDED and self._launch.command:
-            for directory in {entry.checkpoint for entry in entries if entry.checkpoint}:
-                try:
-                    CheckpointFiles(Path(directory)).mark_finished()
-                except FrogError as error:
-                    print_status(
-                        f"warning: This command will resume this run, although it has ended. {error}"
-                    )
-        if for_worker:  # the launching machine has the last lines
-            return
+            return exit_code
         if report.state is LoopState.PAUSED:
+            if for_worker:  # the launching machine has the last lines, and the exit code
+                return exit_code
             print_status(f"The team was stopped at step {report.step}, before the end of its training.")
             if self._launch.choice is RunChoice.NEW:
-                print_status("To resume it, repeat the command with --resume in place of --new.")
-        if warning := last_warning(report):
-            print_status(f"warning: {warning}")
+                print_status("To continue it, repeat the command without --new.")
+            return exit_code or EXIT_INTERRUPTED
+        if report.refusal is not None and exit_code and not for_worker:
+            print_status(explain_refusal(report.refusal, sys.argv[1:]))
+        return exit_code or _finish([entry for entry in entries if entry.report.state is LoopState.ENDED])
+
+
+def _finish(entries: list[JournalEntry]) -> int:
+    """Record that these training runs have finished. Return the exit code, which says if all are stored."""
+    saved = {entry.report.number for entry in entries if not entry.is_unsaved}
+    if unsaved := [entry for entry in entries if entry.report.number not in saved]:
+        print_status(f"The training has ended, but its last checkpoint is not in {unsaved[0].checkpoint}.")
+        return EXIT_CHECK_FAILED
+    for entry in entries:
+        try:
+            if entry.checkpoint:
+                finish_run(
+                    Path(entry.checkpoint), entry.report.step, entry.lineage, is_leader=entry.is_leader
+                )
+        except FrogError as error:
+            print_status(f"warning: This command will resume this run, although it has ended. {error}")
+    return 0

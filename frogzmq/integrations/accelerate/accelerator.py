@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from functools import partial, wraps
+from multiprocessing import parent_process
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
 from frogzmq.integrations.trackers import NullTracker, TrackerGuard
 from frogzmq.integrations.versions import require_attributes
 from frogzmq.streaming.omitted import omit_streamed, omitting_streamed
+from frogzmq.team.launch.exits import has_failed
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -216,7 +218,7 @@ class TeamAccelerator(Accelerator):
             **data.batches_arguments(self.gradient_accumulation_steps, division),
             epochs=self._epochs or unlimited_epochs,
             steps=self._max_steps or unlimited_steps,
-            seed=self.dataloader_config.data_seed or 0,
+            seed=self.dataloader_config.data_seed,
         )
         steps = Steps(team, self._parts, self.gradient_accumulation_steps, uses_diloco)
         # The functions of `atexit` run too late, because they cannot start the checkpoint's threads.
@@ -453,4 +455,5 @@ class TeamAccelerator(Accelerator):
         if os.getpid() != pid or run is None or run.phase == Phase.ENDED:
             return
         self._close_iterator()
-        run.end_at_exit(has_failed=hasattr(sys, "last_value"))  # set by an uncaught exception
+        is_unknown = parent_process() is not None  # `multiprocessing` hides its children's exit codes
+        run.end_at_exit(has_failed=has_failed() or is_unknown)

@@ -143,7 +143,8 @@ class Run:
         if self.is_over:
             logger.warning(
                 "TeamAccelerator: The run has already ended at step %d, so this script does not train. To "
-                "continue, lengthen its loop and pass the new total to TeamAccelerator as epochs= or steps=.",
+                'continue, lengthen its loop, and pass resume="always" and the new total to TeamAccelerator '
+                "as epochs= or steps=.",
                 self._team.step,
             )
         else:

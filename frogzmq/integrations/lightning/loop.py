@@ -66,6 +66,7 @@ class FitLoop:
             trainer=self._shared,
             **{f"scheduler{index or ''}": scheduler for index, scheduler in enumerate(schedulers)},
         )
+        team._add_settings(_settings(trainer))
         self.runner = StepRunner(trainer, team, self._progress, self._ends_epoch, options.uses_diloco)
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._open_epoch: int | None = None  # the epoch that this member's hooks have seen start but not end
@@ -196,8 +197,8 @@ class FitLoop:
         elif not self.team.is_paused:
             logger.warning(
                 "TeamStrategy: The run has already ended at step %d, so fit() does not train. To continue, "
-                'raise max_epochs, max_steps or max_time. To start again, pass resume="never" to it, or '
-                "--new to `frogzmq run`.",
+                'raise max_epochs, max_steps or max_time, and pass resume="always" to it. To start again, '
+                'pass resume="never".',
                 self._step,
             )
         for files in self._files:
@@ -277,6 +278,15 @@ class FitLoop:
         self._progress.validated_step = self._trainer.global_step
 
 
+def _settings(trainer: Any) -> dict[str, Any]:
+    """Return the hyperparameters, and those of the trainer's options that the team does not know."""
+    return {
+        "hparams": trainer.lightning_module.hparams_initial,
+        "datamodule": getattr(trainer.datamodule, "hparams_initial", {}),
+        "gradient_clip_val": trainer.gradient_clip_val,
+    }
+
+
 def _batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
     """Return the arguments for which a team trains as ``trainer`` would in a single process."""
     loader = trainer.train_dataloader
@@ -306,10 +316,10 @@ def _batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
     }
 
 
-def _order_seed(options: TeamOptions) -> int:
-    """Return the seed of ``seed_everything``, or else that of ``--team`` if torch still has it."""
+def _order_seed(options: TeamOptions) -> int | None:
+    """Return the seed of ``seed_everything``, or that of ``--team`` if torch still has it, or None."""
     if seed := environment().get("PL_GLOBAL_SEED"):
         return int(seed)
     if options.program_run is not None and options.program_run.seed == torch.initial_seed():
         return options.program_run.seed
-    return 0
+    return None

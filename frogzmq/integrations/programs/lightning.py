@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import closing
 from typing import Any
 
 from frogzmq.errors import ConfigError
@@ -58,19 +57,17 @@ class ProgramStrategy(TeamStrategy):
         options = self._options = next_options(hooks, self.lightning_module, default)
         if options.whole_batches is None and not options.uses_diloco:
             options.whole_batches = True  # nothing is known about the loss
-        with closing(RunDirectory(default, options.program_run)) as directory:
-            directory.claim()
-            self._checkpoint = directory.open_checkpoint(resume=self._last_file is not None)
-            is_new = directory.launch.choice is RunChoice.NEW
-            if self._last_file and not is_new and not directory.has_team_checkpoint():
-                raise ConfigError(
-                    f"--team cannot resume from {self._last_file}, because that file lacks the team's "
-                    "position in the data, and the team has no checkpoint here. To ignore the file, pass "
-                    "--new to `frogzmq run`."
-                )
-            options.values["checkpoint"] = self._checkpoint
-            super()._fit(trainer, configs)
-            directory.end_run(self.team)
+        directory = RunDirectory(default, options.program_run)
+        directory.claim()
+        options.is_resume_requested = self._last_file is not None
+        if self._last_file and directory.launch.choice is not RunChoice.NEW and not directory.runs():
+            raise ConfigError(
+                f"--team cannot resume from {self._last_file}, because that file lacks the team's position "
+                "in the data, and the team has no checkpoint here. To ignore the file, pass --new to "
+                "`frogzmq run`."
+            )
+        options.values["checkpoint"] = self._checkpoint = directory.team_checkpoint()
+        super()._fit(trainer, configs)
 
 
 def _accumulation(arguments: dict[str, Any]) -> int:

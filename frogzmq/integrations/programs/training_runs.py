@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-import sys
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
 from frogzmq.base.advice import option
-from frogzmq.base.logs import log_routine
 from frogzmq.diloco import DiLoCo
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.store.checkpoints import CHECKPOINT_DIRECTORY
@@ -19,21 +17,18 @@ from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.programs.hooks import Hooks
 from frogzmq.integrations.run_directory import ProgramRun
 from frogzmq.integrations.saved_runs import locate_run
+from frogzmq.team.context import current_context
 from frogzmq.team.launch.names import team_name
-from frogzmq.team.launch.training import current_launch
+from frogzmq.team.launch.training import begin_training
 
 logger = logging.getLogger("frogzmq.programs.training_runs")
 
 _QUANTIZED_BITS = {"int8": 8, "fp4": 4}
-_runs: list[ProgramRun] = []
 
 
 def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> TeamOptions:
     """Return the options of the program's next training run. Exit if the previous one was stopped."""
-    if _runs and _runs[-1].was_stopped:
-        log_routine(logger, "The team was stopped, so the program's next training run does not begin.")
-        sys.exit(0)
-    launch = current_launch(team_name())
+    launch = begin_training(current_context().process, team_name())
     number = launch.number
     values: dict[str, Any] = {
         "whole_batches": hooks.whole_batches,
@@ -50,8 +45,8 @@ def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> Team
     name = CHECKPOINT_DIRECTORY if number == 1 else f"{CHECKPOINT_DIRECTORY}-{number}"
     path = Path(hooks.checkpoint or program_directory, name).absolute()
     path = path if hooks.checkpoint else locate_run(path, launch)
-    _runs.append(ProgramRun(path, hooks.seed or 0, hooks.checkpoint_interval))
-    return TeamOptions(option("prepare_trainer()"), values, _runs[-1])
+    program_run = ProgramRun(path, hooks.seed or 0, hooks.checkpoint_interval)
+    return TeamOptions(option("prepare_trainer()"), values, program_run)
 
 
 def warn_about_own_team() -> None:

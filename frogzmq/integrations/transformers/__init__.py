@@ -133,9 +133,9 @@ def prepare_trainer(trainer: TrainerType, **options: Any) -> TrainerType:
     Args:
         trainer: A `transformers.Trainer`, or an instance of a subclass. It is changed in place.
         **options: The keyword options of `Team`, such as `nnodes` or `exchange`. Two defaults differ:
-            `frozen` is `"verify"`, and the checkpoint is kept in `output_dir` and resumed only by
-            `train(resume_from_checkpoint=True)`. In addition, `whole_batches` says whether members get only
-            whole per-device batches. By default they do, unless the loss is known to be a plain mean.
+            `frozen` is `"verify"`, and the checkpoint is kept in `output_dir`, unless `save_strategy` is
+            `"no"`. In addition, `whole_batches` says whether members get only whole per-device batches. By
+            default they do, unless the loss is known to be a plain mean.
 
     Returns:
         The same trainer.

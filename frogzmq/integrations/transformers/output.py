@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import secrets
@@ -24,7 +23,6 @@ from frogzmq.fabric.store.checkpoints import CheckpointFiles
 from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.integrations.names import TEAM_MARKER
 from frogzmq.integrations.run_directory import RunDirectory
-from frogzmq.team.state.checkpoint.decision import SavedRun
 
 logger = logging.getLogger(__name__)
 
@@ -39,17 +37,11 @@ class OutputDirectory(RunDirectory):
     def _has_checkpoints(self) -> bool:
         return super()._has_checkpoints() or self._latest_trainer_checkpoint() is not None
 
-    def _has_finished(self, run: SavedRun) -> bool:
-        """Return whether a run has finished. Without ``--team``, only the Trainer's state records that."""
-        if run.record.command:
-            return super()._has_finished(run)
-        path = self._path / f"{PREFIX_CHECKPOINT_DIR}-{run.step}" / TRAINER_STATE_NAME
-        with suppress(OSError, ValueError, KeyError):
-            return bool(json.loads(path.read_bytes())["max_steps"] == run.step)
-        return False
-
     def override(self, resume_from_checkpoint: Any) -> Any:
         """Apply ``--new`` or ``--resume`` to that argument. A checkpoint from elsewhere stays."""
+        has_applied = any(self.launch.includes(run.record.launch) for run in self.runs())
+        if self.launch.choice is RunChoice.DEFAULT or has_applied:
+            return resume_from_checkpoint
         if self.launch.choice is RunChoice.RESUME:
             return resume_from_checkpoint or True
         is_named = resume_from_checkpoint and not isinstance(resume_from_checkpoint, bool)

@@ -6,16 +6,20 @@ import logging
 import math
 import sys
 from contextlib import AbstractContextManager
+from dataclasses import fields
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 from transformers import Trainer, TrainerCallback
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import has_length
 
 from frogzmq.base.logs import log_routine
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.progress import record_evaluation
+from frogzmq.fabric.client.recipes import file_digests
 from frogzmq.integrations.adapter_record import record_with_adapters
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.run_directory import TrainerCheckpoint
@@ -30,7 +34,6 @@ from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.integrations.versions import require_attributes
-from frogzmq.team.state.checkpoint.decision import Action, Decision, Reason
 from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
@@ -62,6 +65,7 @@ class TeamTrainer(Trainer):
     _team_loop: TrainerLoop | None = None
     _imported: str | None = None  # the Trainer's checkpoint that this call of train() starts from
     _imported_step = 0
+    _is_resume_requested = False
     _has_entered_team_loop = False
 
     def train(
@@ -76,10 +80,12 @@ class TeamTrainer(Trainer):
         program_run = self.team_options.program_run
         directory = OutputDirectory(self.args.output_dir, program_run, self.team_options.values.get("job"))
         directory.claim()
-        decision = directory.decide()
-        if decision.reason is Reason.OPTION:
-            resume_from_checkpoint = directory.override(resume_from_checkpoint)
-        resume = self._choose_checkpoint(directory, decision, resume_from_checkpoint)
+        values = self.team_options.values
+        if values.get("resume") == "always" and "checkpoint" not in values:
+            resume_from_checkpoint = resume_from_checkpoint or True
+        resume_from_checkpoint = directory.override(resume_from_checkpoint)
+        resume = self._choose_checkpoint(directory, resume_from_checkpoint)
+        self._is_resume_requested = resume or bool(resume_from_checkpoint and "checkpoint" in values)
         if self._imported is not None:
             kwargs["resume_from_checkpoint"] = self._imported
         if self.team is None:
@@ -92,27 +98,23 @@ class TeamTrainer(Trainer):
         self._has_entered_team_loop = False
         self.callback_handler.callbacks.insert(0, join)
         try:
-            self._team_checkpoint = self.team_options.values.get("checkpoint")
+            self._team_checkpoint = values.get("checkpoint")
             if resume_from_checkpoint:
                 directory.continue_stopped_run(self._team_checkpoint, is_first_call=self.team is None)
             # A task of an array that starts after the end needs the final state.
             is_needed = resume or self.args.save_strategy != "no" or directory.is_shared_by_slurm_array
-            if "checkpoint" not in self.team_options.values and (is_needed or program_run):
-                self._team_checkpoint = directory.open_checkpoint(resume=resume)
+            if "checkpoint" not in values and (is_needed or program_run):
+                self._team_checkpoint = directory.team_checkpoint()
             output = super().train(ignore_keys_for_eval=ignore_keys_for_eval, **kwargs)
             if self.team is None:  # such a loop may not call the callbacks either
                 self._require_team_loop()
-            directory.end_run(self.team)
             return output
         finally:
             self.args.eval_on_start = eval_on_start
             self.callback_handler.callbacks.remove(join)
             self._team_loop = None
-            try:
-                if self.team is not None:
-                    self.team.leave()
-            finally:
-                directory.close()
+            if self.team is not None:
+                self.team.leave()
 
     def _require_team_loop(self) -> None:
         if not self._has_entered_team_loop:
@@ -122,15 +124,9 @@ class TeamTrainer(Trainer):
                 "frogzmq backend."
             )
 
-    def _choose_checkpoint(
-        self, directory: OutputDirectory, decision: Decision, resume_from_checkpoint: Any
-    ) -> bool:
+    def _choose_checkpoint(self, directory: OutputDirectory, resume_from_checkpoint: Any) -> bool:
         """Set ``_imported``, and return whether to resume from the team's checkpoint instead."""
         self._imported = None
-        if decision.action is Action.RESTORE:
-            return True
-        if decision.action is Action.CONTINUE and directory.has_team_checkpoint():
-            return True
         if not resume_from_checkpoint:
             return False
         self._imported = directory.checkpoint_to_import(resume_from_checkpoint)
@@ -158,18 +154,28 @@ class TeamTrainer(Trainer):
         optimizer = getattr(self.optimizer, "optimizer", self.optimizer)  # without Accelerate's wrapper
         if self.args.load_best_model_at_end:
             progress.best_weights.watch(optimizer)
-        self.team = self.callback_handler.team = team = TeamOptions(CALLER, values).create_team(
+        run_options = TeamOptions(CALLER, values)
+        run_options.is_resume_requested = self._is_resume_requested
+        self.team = self.callback_handler.team = team = run_options.create_team(
             self.model,
             optimizer,
             scheduler=self.lr_scheduler,
             scaler=self.accelerator.scaler,
             trainer=progress,
         )
+        arguments = {field.name: getattr(self.args, field.name, None) for field in fields(self.args)}
+        team._add_settings(arguments | {"the Trainer's checkpoint": self._describe_import()})
         if self._imported is not None:
             self._import_checkpoint(self._imported, team, loader, workload)
         self._team_loop = TrainerLoop(self, team, progress, workload)
         if team.step and team.step != self._imported_step:
             self.args.eval_on_start = False
+
+    def _describe_import(self) -> str | None:
+        if self._imported is None:
+            return None
+        digest = file_digests(Path(self._imported, TRAINER_STATE_NAME))[0].split()[-1]
+        return f"step {self.state.global_step} with the digest {digest}"
 
     def _import_checkpoint(self, path: str, team: Team, loader: Any, workload: Workload) -> None:
         """Start the team's run from a Trainer's checkpoint, whose weights and ``state`` are loaded."""

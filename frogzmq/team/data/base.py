@@ -34,6 +34,9 @@ class Source(Protocol):
     has_workers: bool
     is_in_memory: bool  # loading runs no user code and no I/O, so it cannot hang or kill the process
 
+    def add_to_seed(self, order_seed: int) -> None:
+        """From now on, draw the order from the sum of the script's seed and the run's ``order_seed``."""
+
     def epoch_size(self, position: Position, limit: int) -> int:
         """Return the number of samples in the epoch of ``position``. A stream is counted up to ``limit``."""
 

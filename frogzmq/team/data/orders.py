@@ -35,6 +35,9 @@ class SampleOrder:
         self.length = length
         self.description = f"{length} samples in order"
 
+    def add_to_seed(self, order_seed: int) -> None:
+        """Implement ``Source.add_to_seed``."""
+
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         """Return the dataset indices at the given positions."""
         return positions(spans)
@@ -58,9 +61,15 @@ class ShuffledOrder(SampleOrder):
     def __init__(self, length: int, seed: int) -> None:
         super().__init__(length)
         self.description = f"{length} samples with seed {seed}"
-        self._seed = seed
+        self._script_seed = self._seed = seed
         self._cache: dict[int, Indices] = {}
+        self._digests: dict[int, int] = {}
         self._cache_limit = min(_MAX_CACHED_EPOCHS, max(_MIN_CACHED_EPOCHS, _CACHED_INDICES // (length or 1)))
+
+    def add_to_seed(self, order_seed: int) -> None:
+        self._seed = self._script_seed + order_seed
+        self._cache.clear()
+        self._digests.clear()
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         order = self._order(epoch)
@@ -86,7 +95,6 @@ class SamplerOrder(ShuffledOrder):
         self._sampler = sampler
         self._name = type(sampler).__name__
         self._dataset_length = dataset_length
-        self._digests: dict[int, int] = {}
         self.description = f"{self.length} samples from {self._name[:48]} with seed {seed}"
         self._order(0)  # reports an invalid sampler before this member joins the team
 
@@ -117,10 +125,14 @@ class BatchSamplerOrder(SampleOrder):
         self._sampler = batch_sampler
         self._name = type(batch_sampler).__name__
         self._dataset_length = dataset_length
-        self._seed = seed
+        self._script_seed = self._seed = seed
         self._epoch = lru_cache(_MIN_CACHED_EPOCHS + 1)(self._draw)
         super().__init__(len(self._epoch(0).order))
         self.description = f"{dataset_length} samples in batches from {self._name[:48]} with seed {seed}"
+
+    def add_to_seed(self, order_seed: int) -> None:
+        self._seed = self._script_seed + order_seed
+        self._epoch.cache_clear()
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         order = self._epoch(epoch).order

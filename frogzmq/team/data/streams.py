@@ -36,7 +36,7 @@ class StreamSource(Source):
         except Exception:  # only the progress display needs the length
             self.expected_length = 0
         self._dataset = dataset
-        self._seed = seed
+        self._script_seed = self._seed = seed
         self._collate = collate
         self._stream: Iterator[Any] = iter(())
         self._generator_states = GeneratorStates.capture()
@@ -46,6 +46,10 @@ class StreamSource(Source):
         self._digest: int | None = None  # of all samples that were read in this epoch
         self._first_needed = 0
         self._samples_read = 0
+
+    def add_to_seed(self, order_seed: int) -> None:
+        self._seed = self._script_seed + order_seed
+        self._epoch = None
 
     def epoch_size(self, position: Position, limit: int) -> int:
         first_needed = position.pool[0][0]

@@ -122,6 +122,7 @@ class DiLoCoLoop(TrainingLoop):
         self._install_hooks()
         while (number := self._exchange.next_batch()) is not None:
             self.number = number
+            self._follow_order(self.position)
             member.notify(events.BusyChanged(True))
             epoch, self._assigned = self._positions(number)
             usable = self._loader.usable(epoch, self._assigned)

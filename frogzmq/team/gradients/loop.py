@@ -166,6 +166,7 @@ class GradientLoop(TrainingLoop):
         self._replica.start_step()
         step = self.member.next_step()
         self._began = self.position
+        self._follow_order(step.result.position if isinstance(step, events.ReplayStep) else self.position)
         self._timer.start_step()
         return step
 

@@ -6,16 +6,19 @@ import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from frogzmq.base.platform import processes
+from frogzmq.fabric.client.jobs import SCRIPT_NAME_CHARS, fit_name
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.client.recipes import experiment_arguments
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
-from frogzmq.fabric.runtime.schedulers import SlurmTask, is_ray_worker, slurm_task
+from frogzmq.fabric.runtime.schedulers import SlurmTask, slurm_task
+from frogzmq.team.launch.process import command_line, is_in_ray_worker
 from frogzmq.team.schedule import name_of
 
 DIGEST_CHARS = 6
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_LOCAL_RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")  # torch.distributed.launch adds it
 
 
 class TeamName(NamedTuple):
@@ -31,46 +34,49 @@ class TeamName(NamedTuple):
 
 def team_name(job: object = None) -> TeamName:
     """Return the name of this process's team, given the ``job`` argument of ``Team``."""
-    if job:
+    launch = LaunchInfo.inherited()
+    if job := job or (launch and launch.job):
         return TeamName(str(job), is_chosen=True)
     env = environment()
     run_id = env.get("TORCHELASTIC_RUN_ID", "")
     if run_id and _was_typed(run_id, env):
         return TeamName(run_id, is_chosen=True)
-    if run_id and not _is_made_up_by_torchrun(run_id, env):
+    if run_id and _identifies_launch(run_id, launch, env):
         return TeamName(run_id)
-    if is_ray_worker(env) and (ray_name := _ray_name()):
-        return TeamName(ray_name)
+    if (
+        ray := ray_context()
+    ) is not None:  # a placement group separates a Train run or Tune trial from others
+        group = (ray.get_placement_group_id() or "")[:DIGEST_CHARS]
+        return TeamName("-".join(filter(None, ["ray", ray.get_job_id(), group])))
     if (task := slurm_task(env)) is not None:
         return TeamName(f"{command_name()}-{task.label}")
-    return TeamName(command_name() if run_id else Path(sys.argv[0]).name)
+    return TeamName(command_name())
 
 
 def command_name() -> str:
     """Return the script's file name, followed by a digest of its arguments if it has any."""
-    script = Path(sys.argv[0]).name
-    arguments = [word for word in sys.argv[1:] if not _LOCAL_RANK_ARGUMENT.fullmatch(word)]
+    script = fit_name(Path(sys.argv[0]).name, SCRIPT_NAME_CHARS)
+    arguments = experiment_arguments(command_line()[1:])
     return f"{script}-{name_of(arguments)[:DIGEST_CHARS]}" if arguments else script
 
 
 def _was_typed(run_id: str, env: Mapping[str, str]) -> bool:
-    option = re.compile(rf"(^|\0)--(job|rdzv[-_]id)[=\0]{re.escape(run_id)}(\0|$)")
+    option = re.compile(rf"(^|\0)--rdzv[-_]id[=\0]{re.escape(run_id)}(\0|$)")
     commands = ("\0".join(processes.command_line_of(pid)) for pid in processes.own_ancestors())
     return env.get("PET_RDZV_ID") == run_id or any(map(option.search, commands))
 
 
-def _is_made_up_by_torchrun(run_id: str, env: Mapping[str, str]) -> bool:
-    # Without --rdzv-id, torchrun uses a random UUID on one node, and otherwise "none".
+def _identifies_launch(run_id: str, launch: LaunchInfo | None, env: Mapping[str, str]) -> bool:
+    """Return whether a name that the user has not typed is equal on all machines, and unique."""
+    if launch is not None:  # a local launcher names any other job after its script alone
+        return WORKER_JOB_VARIABLE in env or bool(launch.team_command)
     if env.get("FROGZMQ_STORE") or env.get(WORKER_JOB_VARIABLE):  # the launchers know the team by that name
-        return False
-    return run_id == "none" or (bool(_UUID.fullmatch(run_id)) and env.get("GROUP_WORLD_SIZE", "1") == "1")
+        return True
+    # Without --rdzv-id, torchrun uses a random UUID on one node, and otherwise "none".
+    is_random = bool(_UUID.fullmatch(run_id)) and env.get("GROUP_WORLD_SIZE", "1") == "1"
+    return run_id != "none" and not is_random
 
 
-def _ray_name() -> str:
-    """Name the driver's job, and the placement group that separates a Train run or Tune trial from others."""
-    ray = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized():  # a task has started this process
-        return ""
-    context = ray.get_runtime_context()
-    group = context.get_placement_group_id()
-    return f"ray-{context.get_job_id()}-{group[:DIGEST_CHARS]}" if group else f"ray-{context.get_job_id()}"
+def ray_context() -> Any:
+    """Return Ray's runtime context, or None unless this process is a Ray worker itself."""
+    return sys.modules["ray"].get_runtime_context() if is_in_ray_worker() else None

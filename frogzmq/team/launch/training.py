@@ -1,167 +1,114 @@
-"""One training run of this process as a part of its launch: its checkpoint record, and its reports."""
+"""One training run of this process as a part of its launch: its number, and its reports to the launcher."""
 
 from __future__ import annotations
 
+import logging
 import sys
 from pathlib import Path
 
+from frogzmq.base.logs import log_routine
 from frogzmq.base.types import PeerId
-from frogzmq.fabric.client import recipes
 from frogzmq.fabric.client.launches import JournalEntry, LaunchInfo, append_to_journal, read_journal
-from frogzmq.fabric.client.script import configuration_digests, digest_words
+from frogzmq.fabric.client.script import digest_words
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
-from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.runs import CheckpointRecord, LoopState, RunChoice, TrainingReport
-from frogzmq.fabric.wire.team import Position, Setup
-from frogzmq.team.launch.names import TeamName
+from frogzmq.fabric.wire.runs import LoopState, Refusal, RunChoice, TrainingReport
+from frogzmq.fabric.wire.team import Position
+from frogzmq.team.launch.exits import is_interactive, watch_exit_code
+from frogzmq.team.launch.names import TeamName, ray_context
+from frogzmq.team.launch.process import ScriptProcess
 from frogzmq.team.launch.slurm import slurm_command_id, slurm_launch_id
-from frogzmq.team.protocol.samples import have_same_samples
-from frogzmq.team.setup.fields import config_changes
 
-_closed_trainings = 0  # in this process
+logger = logging.getLogger(__name__)
+
+EXIT_STOPPED = 130
 
 
-def current_launch(name: TeamName) -> LaunchInfo:
+def current_launch(process: ScriptProcess, name: TeamName) -> LaunchInfo:
     """Describe this process's launch, for the training run that the team ``name`` is about to begin."""
-    launch = LaunchInfo.inherited()
-    closed = _closed_trainings
-    if launch is None:
-        script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
-        in_its_directory = recipes.describe_files(Path(script).parent, [Path(script).name] if script else [])
-        launch = LaunchInfo(recipe=recipes.bounded(in_its_directory))
-    else:  # a program can also start a process for each training run
-        reports = [entry.report for entry in read_journal(Path(launch.journal))]
-        closed = max(
-            [closed, *(report.number for report in reports if report.state is not LoopState.RUNNING)]
-        )
-    launch_id = launch.id
-    if WORKER_JOB_VARIABLE not in environment() and (slurm_id := slurm_launch_id(name)):
+    launch = LaunchInfo.inherited() or LaunchInfo()
+    launch_id = _launch_id(launch, name)
+    # A program can also start a process for each training run.
+    numbers = [report.number for report in _reports(launch) if report.state is not LoopState.RUNNING]
+    return launch.model_copy(
+        update={"id": launch_id, "number": max([process.closed[launch_id], *numbers]) + 1}
+    )
+
+
+def _reports(launch: LaunchInfo) -> list[TrainingReport]:
+    entries = read_journal(Path(launch.journal)) if launch.journal else []
+    return [entry.report for entry in entries]
+
+
+def _launch_id(launch: LaunchInfo, name: TeamName) -> str:
+    env = environment()
+    if WORKER_JOB_VARIABLE in env:
+        return launch.id
+    if (ray := ray_context()) is not None:  # each new cluster counts its jobs from 1
+        return f"ray-{digest_words([ray.get_session_name(), ray.get_job_id()])}"
+    if slurm_id := slurm_launch_id(name):
         part = slurm_command_id(name, launch.id) if launch.choice is RunChoice.NEW else ""
-        launch_id = f"{slurm_id}+{part}" if part else slurm_id
-    return launch.model_copy(update={"id": launch_id, "number": closed + 1})
+        return f"{slurm_id}+{part}" if part else slurm_id
+    error_file = Path(env.get("TORCHELASTIC_ERROR_FILE", ""))
+    if not launch.id and len(error_file.parents) > 3:  # RANDOM/attempt_N/RANK/error.json
+        return f"torchrun-{digest_words([str(error_file.parents[2])])}"
+    return launch.id
 
 
-def own_command() -> str:
-    """Return a digest of this process's command line, and of the configuration files that it names."""
-    program, *arguments = sys.argv or [""]
-    has_script = hasattr(sys.modules.get("__main__"), "__file__") or program in ("-c", "-")
-    if not has_script:  # a notebook's kernel gets another connection file at each start
-        program, arguments = "", []
-    words = recipes.describe_command(program, arguments).values()
-    return digest_words([*words, *configuration_digests(arguments)])
+def begin_training(process: ScriptProcess, name: TeamName) -> LaunchInfo:
+    """Return ``current_launch``, or end the script if ``frogzmq stop`` has ended an earlier training run."""
+    launch = current_launch(process, name)
+    is_paused = any(report.state is LoopState.PAUSED for report in _reports(launch))
+    if (is_paused or launch.id in process.stopped) and not is_interactive():
+        log_routine(logger, "The team was stopped, so the script's next training run does not begin.")
+        sys.exit(0 if launch.journal else EXIT_STOPPED)  # a launcher would take that code for a failure
+    watch_exit_code()
+    return launch
 
 
 class Training:
-    """Compares a member's launch with the run that it continues, and reports how its loop ends.
+    """Reports how a member's loop ends. ``checkpoint`` is its directory, if there is one."""
 
-    Args:
-        setup: Describes the script.
-        checkpoint: The checkpoint's directory, if there is one.
-        remedy: How the script can begin a new run without a launcher.
-    """
-
-    def __init__(
-        self,
-        launch: LaunchInfo,
-        setup: Setup,
-        checkpoint: Path | None,
-        remedy: str = "use another checkpoint directory",
-    ) -> None:
-        self.launch = launch
-        self._remedy = recipes.PASS_NEW if launch.journal else remedy
-        self.has_other_stream = False  # than the run's earlier steps, which shows only when it is read
-        self._setup = setup
+    def __init__(self, process: ScriptProcess, launch: LaunchInfo, checkpoint: Path | None) -> None:
+        self._process = process
+        self._launch = launch
         self._checkpoint = checkpoint
-        self._loaded: CheckpointRecord | None = None
         self._leader: PeerId | None = None
         self._is_leader = False
         self._state = LoopState.RUNNING
 
-    def begin(self, position: Position) -> Position:
-        """Take over the run at ``position``. Return it with the record that joining members get."""
-        record = position.record if position.step else None
-        if record is None and position.step and position.resumed:
-            # An earlier release or a framework has saved it.
-            record = CheckpointRecord(first_step=position.step, recipe=self.launch.recipe)
-        elif record is not None and not self.launch.includes(record.launch):
-            record = record.model_copy(update={"first_step": position.step})
-        self._loaded = record
-        position = position.model_copy(update={"record": record})
-        self._report(position)
-        return position
-
-    def _earlier(self, position: Position) -> CheckpointRecord:
-        """Return the record of the run as this launch has found it."""
-        return self._loaded or position.record or CheckpointRecord(recipe=self.launch.recipe)
-
-    def changes(self, position: Position) -> list[str]:
-        """Name what differs between this launch and the earlier steps of the run at ``position``."""
-        if self._loaded is None and position.record is None and not self.has_other_stream:
-            return []
-        earlier = self._earlier(position)
-        changed = [*recipes.differences(earlier.recipe, self.launch.recipe), *earlier.changed]
-        if position.setup is not None:  # which a checkpoint of format 1 lacks
-            if self.has_other_stream or not have_same_samples(self._setup, position.setup):
-                changed.append("the samples")
-            if config_changes(self._setup.settings, position.setup.settings):
-                changed.append("the config")
-        return list(dict.fromkeys(changed))[: limits.RECIPE_CHANGES]
-
-    def has_trained(self, position: Position) -> bool:
-        return position.step > self._earlier(position).first_step
-
-    def record_at(self, position: Position) -> CheckpointRecord:
-        """Return the record for a checkpoint. The run keeps its recipe until this launch has added a step."""
-        launch = self.launch
-        fields = {
-            "launch": launch.id,
-            "number": launch.number,
-            "command": launch.command,
-            "is_finished": False,
-        }
-        if launch.seed is not None:
-            fields["seed"] = launch.seed
-        if self.has_trained(position):
-            fields |= {"recipe": launch.recipe, "changed": self.changes(position)}
-        return self._earlier(position).model_copy(update=fields)
-
-    def warning(self, position: Position, *, has_trained: bool) -> str:
-        """Return the warning about a changed recipe or a complete run, or an empty string."""
-        changed, has_launcher = self.changes(position), bool(self.launch.journal)
-        if not changed and (has_launcher or not position.step):  # a launcher has the last line
-            return ""
-        text = recipes.describe_changes(changed, has_trained=has_trained, remedy=self._remedy)
-        fields = config_changes(self._setup.settings, position.setup.settings) if position.setup else {}
-        listed = "; ".join(
-            f"{name} is {new} in the script, but was {old}" for name, (new, old) in fields.items()
-        )
-        return f"{text} The config has changed since the run began: {listed}." if listed else text
-
     def end(self, position: Position, leader: PeerId, *, is_leader: bool, is_paused: bool) -> None:
         """Report that the team has taken its last step, at once, because the last checkpoint can be slow."""
-        self._state = LoopState.PAUSED if is_paused else LoopState.ENDED
-        if not is_paused:
+        if is_paused:
+            self._state = LoopState.PAUSED
+            self._process.stopped.add(self._launch.id)
+        else:
+            self._state = LoopState.ENDED
             self._leader, self._is_leader = leader, is_leader
         self.close(position)
 
-    def close(self, position: Position) -> None:
+    def close(self, position: Position, *, is_unsaved: bool = False) -> None:
         """Report that this member has left the loop. This may be called again, and from any thread."""
-        global _closed_trainings
-        _closed_trainings = max(_closed_trainings, self.launch.number)
+        closed, launch = self._process.closed, self._launch
+        closed[launch.id] = max(closed[launch.id], launch.number)
         if self._state is LoopState.RUNNING:
             self._state = LoopState.LEFT
-        self._report(position)
+        self.report(position, is_unsaved=is_unsaved)
 
-    def _report(self, position: Position) -> None:
-        if not self.launch.journal:
+    def report(self, position: Position, *, is_unsaved: bool = False, refusal: Refusal | None = None) -> None:
+        if not self._launch.journal:
             return
         report = TrainingReport(
-            number=self.launch.number,
+            number=self._launch.number,
             state=self._state,
             step=position.step,
             leader=self._leader,
-            changed=self.changes(position),
-            has_trained=self.has_trained(position),
+            refusal=refusal,
         )
-        entry = JournalEntry(report=report, is_leader=self._is_leader, checkpoint=str(self._checkpoint or ""))
-        append_to_journal(Path(self.launch.journal), entry)
+        entry = JournalEntry(
+            report=report,
+            is_leader=self._is_leader,
+            checkpoint=str(self._checkpoint or ""),
+            lineage=position.lineage,
+            is_unsaved=is_unsaved,
+        )
+        append_to_journal(Path(self._launch.journal), entry)

@@ -283,9 +283,9 @@ class MemberMachine:
             subjects = [names_of(joined)] if len(joined) > events.LISTED_MEMBERS else map(str, joined)
             out.extend(Log(f"{subject} joined at step {step}.", routine=True) for subject in subjects)
         self._previous_members = {member.beat.id for member in self.view.members}
-        # All members take the run's identity from rank 0. Before the first step, that is its own setup.
+        # All members take the run's identity from rank 0. Before the first view, that is its own setup.
         first = self.view.members[0].beat.experiment
-        setup = self.roster.setups.get(first.run_setup if first.origin and first.run_setup else first.setup)
+        setup = self.roster.setups.get(first.run_setup or first.setup)
         self._set_position(self.position.model_copy(update={"setup": setup, "resumed": first.resumed}))
         self.roster.update(replace(self.roster.status, held=[]))
 

@@ -29,7 +29,9 @@ LISTED_DIFFERENCES = 4
 FROZEN_MODE = "the option frozen"  # "frozen" can be the keyword of an object with a state
 PRECISION = "the training precision"
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
-OPERATIONAL_SETTINGS = ("nnodes", "resume_settings", "whole_batches", FROZEN_MODE)
+OPERATIONAL_SETTINGS = ("nnodes", "whole_batches", FROZEN_MODE)
+# These do not begin a new run either. The dataset counts as data, and the others can depend on the machine.
+_OTHER_FIELDS = ("dataset", "parts", PRECISION)
 OVERFLOW_PREFIX = "the digest of the remaining"  # starts the name of the field for settings that do not fit
 _POSITIONAL_FIELD = re.compile(r"(?P<key>part(?P<position>\d+))(?P<rest>[. ].*)?")
 _FROZEN_PREFIX = "frozen: "  # starts the name of a field that lists digests of frozen parameters
@@ -158,7 +160,7 @@ def _same_digest(ours: str, theirs: str) -> bool:
     return our_digest == their_digest and _same_scale(our_scale, their_scale)
 
 
-def _frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
+def frozen_differences(ours: Setup, theirs: Setup) -> list[str]:
     there = _frozen_digests(theirs)
     names = [
         name for name, text in _frozen_digests(ours).items() if not _same_digest(text, there.get(name, text))
@@ -200,7 +202,7 @@ def field_label(name: str, settings: Mapping[str, str]) -> str:
 
 def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list[str]:
     """Describe each field that both setups have and in which they differ."""
-    found = _frozen_differences(ours, theirs) + [
+    found = frozen_differences(ours, theirs) + [
         f"{field_label(name, ours.settings)} is {value} here, but {theirs.settings[name]} there"
         + _ADVICE.get(name.rpartition(".")[2], "")
         for name, value in ours.settings.items()
@@ -209,6 +211,16 @@ def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list
     if name := first_difference(ours.probe, theirs.probe):
         found.append(f"the data differs in {name}")
     return found
+
+
+def changed_settings(new: Setup, old: Setup) -> list[str]:
+    """Describe the settings in which a script differs from that of an earlier run."""
+    return [
+        f"{field_label(name, new.settings)} was {old.settings[name]}, and is now {value}"
+        for name, value in new.settings.items()
+        if old.settings.get(name, value) != value
+        and not (name in (*OPERATIONAL_SETTINGS, *_OTHER_FIELDS) or _is_frozen(name))
+    ]
 
 
 @dataclass(frozen=True)
@@ -282,6 +294,9 @@ class SetupRegistry:
         if found:
             sample = first_difference(self._setups[ours.setup].probe, self._setups[theirs.setup].probe)
             return Conflict(found, other_run=False, other_samples=bool(sample))
+        our_code, their_code = self._setups[ours.setup].code, self._setups[theirs.setup].code
+        if files := [name for name, digest in our_code.items() if their_code.get(name, digest) != digest]:
+            return Conflict([f"{name} differs" for name in files], other_run=False)
         if self._is_one_launch(ours, theirs):
             return None
         if self._refuses_earlier_run(ours, theirs) or self._refuses_earlier_run(theirs, ours):

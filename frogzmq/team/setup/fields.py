@@ -15,6 +15,7 @@ import os
 import re
 import types
 from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,6 @@ import torch
 from blake3 import blake3
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.protocol.setups import OVERFLOW_PREFIX
 
 MAX_FIELDS = 200
 MAX_FIELD_CHARS = 256
@@ -31,7 +31,13 @@ _MAX_DEPTH = 32
 _NO_CONFIG = "not given"
 _GROUP = "a group of settings"
 _CONFIG_OVERFLOW = "the rest of config"
-_NOT_SET = "not set"
+# Options that depend on the machine, or that only say what is logged and saved.
+_OPERATIONAL_OPTION = re.compile(
+    r"(^|_)(dirs?|path|name|id|token|devices?|gpus?|cpu|local_rank|port|host|workers|proc|memory|dataloader|ddp"
+    r"|distributed|compile|checkpointing|[bt]?fp?(16|32)|dtype|optim|batch_size|accumulation|log|logging|save"
+    r"|report|tqdm|hub|resume)(_|$)"
+)
+_VARYING_TEXT = re.compile(r"'[/\\]|'\w:|\d\d([-_:.]\d\d){2}|'\d{8}")  # an absolute path, a date or a time
 _MEMORY_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+>")
 _PRINTABLE = torch.dtype | torch.device | np.dtype | range | bytes | datetime.date | datetime.timedelta
 
@@ -169,32 +175,17 @@ def config_settings(config: Any) -> dict[str, str]:
     return limit_fields(keys | values, _CONFIG_OVERFLOW)
 
 
-def config_changes(new: Mapping[str, str], old: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """Return the new and the old value of each field of ``config`` that differs between two setups."""
-    is_truncated = any(name.startswith((_CONFIG_OVERFLOW, OVERFLOW_PREFIX)) for name in (*new, *old))
-    new, old = _config_fields(new), _config_fields(old)
-    if is_truncated:  # a field that only one side lists may be in the other side's digest
-        names = [name for name in new if name in old]
-    else:
-        new, old = _config_values(new), _config_values(old)
-        names = sorted({*new, *old})
-    pairs = {name: (new.get(name, _NOT_SET), old.get(name, _NOT_SET)) for name in names}
-    return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
-
-
-def _config_fields(settings: Mapping[str, str]) -> dict[str, str]:
-    prefixes = ("config.", _CONFIG_OVERFLOW, OVERFLOW_PREFIX)
-    return {
-        name: text
-        for name, text in settings.items()
-        if name in ("config", "config keys") or name.startswith(prefixes)
-    }
-
-
-def _config_values(fields: Mapping[str, str]) -> dict[str, str]:
-    """Leave out the fields that only describe how a config is nested."""
-    values = {name: text for name, text in fields.items() if text not in (_GROUP, _NO_CONFIG)}
-    for name, text in fields.items():
-        if text == _GROUP and values.pop(f"{name} keys", None) == "[]":
-            values[name] = "{}"
-    return values
+def portable_settings(values: Mapping[str, Any], prefix: str = "", depth: int = 0) -> dict[str, str]:
+    """Return the fields for those of a framework's options that identify a run on any machine."""
+    fields: dict[str, str] = {}
+    for key, value in values.items():
+        name = f"{prefix}{key}"
+        if _OPERATIONAL_OPTION.search(str(key)):
+            continue
+        if isinstance(value, Mapping) and depth < _MAX_DEPTH:
+            fields |= portable_settings(value, f"{name}.", depth + 1)
+            continue
+        with suppress(ConfigError):  # it is an object, such as a network
+            if not _VARYING_TEXT.search(text := value_text(value)):
+                fields[name] = text
+    return limit_fields(fields, f"the rest of {prefix}options")

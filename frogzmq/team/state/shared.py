@@ -52,8 +52,6 @@ class SharedState:
         parts: The model and the other objects, by name.
         settings: The script's initial settings, as text by field name. Two members run the same experiment
             if the fields that both have are equal.
-        optimizer_fields: The names of the settings that describe the optimizers and their schedulers.
-        model_fields: Those that describe the model's tensors.
 
     Raises:
         ConfigError: If a part cannot be sent to another machine, or, with ``verify_frozen``, cannot load
@@ -84,7 +82,7 @@ class SharedState:
                 raise ConfigError(
                     f"Team: The argument {key} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
-                    "timeout, exchange, config, resume, resume_settings, frozen and follow."
+                    "timeout, exchange, config, resume, frozen and follow."
                 )
             reject_offloaded(key, part)
             check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)
@@ -129,16 +127,10 @@ class SharedState:
         for name, scaler in self._scalers().items():
             fields[f"{name}.enabled"] = str(scaler.is_enabled())
             self._overridable |= settings.scaler_fields(name, scaler.state_dict())
-        layout = settings.model_fields(self.model)
-        self.model_fields = frozenset(settings.summarize(layout))
-        fields |= layout | self._overridable
-        optimizing = {name: kind for name, kind in self._classes.items() if name in self._setups}
-        for name, setup in self._setups.items():
+        fields |= settings.model_fields(self.model) | self._overridable
+        for setup in self._setups.values():
             fields |= setup.layout | setup.options | setup.functions
             self._overridable |= setup.options
-            optimizing |= setup.options | setup.functions
-            optimizing |= {key: self._classes[key] for key in self._schedulers_of(self.parts[name])}
-        self.optimizer_fields = frozenset(settings.summarize(optimizing))
         self.settings = settings.summarize(fields)
         self._script_fields = {name: shorten(text) for name, text in fields.items()}
         self._fields_in_effect = self._script_fields
@@ -183,6 +175,15 @@ class SharedState:
         if sources:
             state[METADATA_KEY]["lr_lambdas"] = sources
         return self.base.omit(state)
+
+    def expected_bytes(self) -> int:
+        """Estimate how much a checkpoint writes each time: the trained weights, and the optimizer's state."""
+        optimizer = self.parts["optimizer"]
+        copies = 3 if isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW) else 1
+        if isinstance(optimizer, torch.optim.SGD) and optimizer.defaults["momentum"]:
+            copies = 2
+        trained = sum(weight.nbytes for weight in self.model.parameters() if weight.requires_grad)
+        return trained + (copies - 1) * sum(weight.nbytes for weight in self.optimized())
 
     def optimized(self) -> list[torch.Tensor]:
         """Return the optimizer's parameters that are not frozen."""
@@ -396,9 +397,7 @@ class SharedState:
                 for name in overridden
             ]
             listed = list_some(changes, _MAX_REPORTED_FIELDS, "; ")
-            remedy = option(
-                f'pass resume_settings="script" to {self.base.caller}', "start a new run without a checkpoint"
-            )
+            remedy = option(f'pass resume="always" to {self.base.caller}', "pass --resume to `frogzmq run`")
             lines.append(
                 f"Training continues with the settings of {source}, which differ from the script's: "
                 f"{listed}. To apply the script's settings, {remedy}."
@@ -424,7 +423,7 @@ class SharedState:
                 raise ConfigError(
                     f"Cannot apply the script's settings to {source}: the schedule of "
                     f"{part_label(name, self._classes)} fails before it reaches the saved position "
-                    f"({error}). Lengthen the schedule, or remove resume_settings."
+                    f"({error}). Lengthen the schedule."
                 ) from error
         for name, scaler in self._scalers().items():
             for setting in settings.SCALER_OPTIONS:

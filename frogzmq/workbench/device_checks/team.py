@@ -102,7 +102,9 @@ class Reference:
 
 def _create_team(training: Training, job: str, checkpoint: Path | None) -> Team:
     saved = None if checkpoint is None else Checkpoint(checkpoint)
-    return Team(training.model, training.optimizer, job=job, timeout=TIMEOUT_S, checkpoint=saved)
+    return Team(
+        training.model, training.optimizer, job=job, timeout=TIMEOUT_S, checkpoint=saved, resume="always"
+    )
 
 
 def _has_both_members(team: Team) -> bool:

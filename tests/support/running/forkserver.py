@@ -378,6 +378,8 @@ def _reset_interpreter(placeholder: Placeholder) -> None:
     # The module ``random`` reseeds itself after a fork. These two do not.
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
+    if "frogzmq" in sys.modules:
+        sys.modules["frogzmq"]._imported_at = time.time()
     if "torch" in sys.modules:
         sys.modules["torch"].default_generator.seed()
         sys.modules["frogzmq"]._autoload()  # it looks for a launcher's variables

@@ -138,6 +138,9 @@ class MemorySession(TeamSession):
     def now(self) -> float:
         return self._network.now() + self._discovery_s
 
+    def similar_teams(self) -> list[str]:
+        return []
+
     def serve(self, service: str, handler: Any) -> None:
         self.calls.services[service] = partial(self._answer, handler)
 

@@ -55,10 +55,10 @@ from frogzmq.team.context import TeamContext, use_context
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.loop import GradientLoop
+from frogzmq.team.launch.process import ScriptProcess
 from frogzmq.team.loop import TrainingLoop
 from frogzmq.team.member import TeamMember
 from frogzmq.team.protocol.roster import ACTIVE_PHASES
-from frogzmq.team.state.checkpoint import finishing
 
 DEFAULT_SPEED = 20.0  # samples per second, or inner steps per second with DiLoCo
 CLOCK_STEP_S = 1.0  # a member would take a larger jump of the clock for its own suspension
@@ -154,23 +154,25 @@ class ScriptedMember:
     # ------------------------------------------------------------------------------ the member's thread
     def _run(self) -> None:
         turns = self._team.turns
-        context = TeamContext(TIMEOUTS, lambda *_: float(self.speed), self._create_session, lambda: 0.0)
+        process = ScriptProcess(time.time())
+        context = TeamContext(
+            TIMEOUTS, lambda *_: float(self.speed), self._create_session, lambda: 0.0, process
+        )
         try:
             turns.take()
             torch.set_num_threads(1)
             with use_context(context):
                 value = self._script()
             self.value = None if self.was_killed else value
-        except (Exception, pytest.fail.Exception) as error:
+        except (Exception, SystemExit, pytest.fail.Exception) as error:
             if not self.was_killed:
                 self.log += traceback.format_exc()
                 self._error = self.unread_error = f"{type(error).__name__}: {error}"
         try:
             for team in self.teams:  # as the exit of its process would
                 team.leave()
-                if (checkpoint := team._options.checkpoint) is not None and self._error is None:
-                    finishing.confirm(checkpoint.folder)
-                    finishing._ended_counts.pop(checkpoint.folder, None)
+            if self._error is None and not (self.was_killed or process.stopped):
+                process.finish_runs()
         finally:
             self.has_exited = True
             turns.end()

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.recipes import identify_command
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.listing import path_problem
 from frogzmq.fabric.store.scanning import Scan, Scope, inner_target, scan
@@ -26,6 +27,7 @@ from frogzmq.fleet.remote.launcher.fixed_names import refuse_fixed_names
 from frogzmq.fleet.remote.launcher.paths import Shipped, is_within, overlap, relative_to
 from frogzmq.fleet.remote.launcher.preflight import Report
 from frogzmq.fleet.remote.launcher.sources import module_files
+from frogzmq.fleet.remote.launcher.stored_runs import is_unneeded
 from frogzmq.fleet.remote.names import join_names, quote
 
 MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
@@ -46,7 +48,7 @@ class SweepOutputs(NamedTuple):
     """The output directories of a sweep, which take the place of the command's."""
 
     all: Sequence[str]
-    shipped: Sequence[str]  #: Those of the lines that are launched.
+    shipped: Mapping[str, Sequence[str]]  #: Those of the lines that are launched, with their arguments.
 
 
 class _Share(NamedTuple):
@@ -109,7 +111,7 @@ def check_contents(
     variables = read_variables(request, env)
     output = "" if request.output is None else output_directory(root, request.output)
     own_outputs = [output] if output else []
-    outputs = sweep or SweepOutputs(all=own_outputs, shipped=own_outputs)
+    outputs = sweep or SweepOutputs(all=own_outputs, shipped=dict.fromkeys(own_outputs, request.arguments))
     texts = list(dict.fromkeys(request.shares))
     if len(texts) > limits.SHARES:
         raise ConfigError(f"--share can be given {limits.SHARES} times. Share a common directory instead.")
@@ -122,7 +124,8 @@ def check_contents(
     shipped = Shipped(root, selection, dict(shares), outputs.all)
     entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
     report_local_indexes(root, wanted, env, variables, report)
-    lister = _Lister(here.store, outputs.shipped, {share.name for share in named}, report)
+    commands = {path: identify_command(request.script, words) for path, words in outputs.shipped.items()}
+    lister = _Lister(here.store, commands, {share.name for share in named}, report)
     found, links, output_files = lister.project(shipped, selection)
     search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
     if local:
@@ -214,9 +217,12 @@ def _earlier_results(
 
 
 class _Lister:
-    """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share."""
+    """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share.
 
-    def __init__(self, store: Store, outputs: Sequence[str], named: set[str], report: Report) -> None:
+    ``outputs`` has the digest of the command for each output directory.
+    """
+
+    def __init__(self, store: Store, outputs: Mapping[str, str], named: set[str], report: Report) -> None:
         self._store = store
         self._outputs = outputs
         self._named = named
@@ -259,7 +265,7 @@ class _Lister:
         outer: list[str] = []
 
         def excludes(path: str, entry: os.DirEntry[str]) -> bool:
-            if project.is_left_out(entry):
+            if project.is_left_out(entry) or is_unneeded(Path(directory, path), self._outputs[output]):
                 return True
             is_outer = entry.is_symlink() and inner_target(directory, path) is None
             if is_outer:

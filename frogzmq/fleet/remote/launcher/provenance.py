@@ -19,7 +19,7 @@ from frogzmq.fleet.remote.names import join_names
 def describe_inputs(contents: Contents, shipment: Shipment, sweep_file: str | None) -> dict[str, str]:
     """Return the recipe's entries for the files. A sweep's file counts only as each line's arguments."""
     shared = {
-        f"the shared {share.name}": share.digest[:DIGEST_CHARS]
+        recipes.SHARE_PREFIX + share.name: share.digest[:DIGEST_CHARS]
         for share in (*shipment.shares, *shipment.models)
     }
     excluded = relative_to(contents.root, sweep_file) if sweep_file else None
@@ -32,8 +32,8 @@ def record_outputs(
 ) -> None:
     """Record each job's output directory and recipe.
 
-    A team compares the recipe with its checkpoint's. Other scripts may resume from files that say nothing
-    about their run, so they get one warning if the results in their directories had another recipe.
+    A team compares its code and data with its checkpoint's. Other scripts may resume from files that say
+    nothing about their run, so they get one warning if the results in their directories had another recipe.
     """
     stale: dict[str, list[str]] = {}
     for spec in specs:

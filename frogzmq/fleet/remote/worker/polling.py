@@ -90,7 +90,8 @@ class Poller:
                 return launch.AssignmentStatus.FINISHED
             # The leader decides. If it fails or is lost, the next attempt can use this one's final state.
             return launch.AssignmentStatus.INTERRUPTED
-        if record.stop is not None or record.has_timed_out:
+        was_refused = record.training is not None and record.training.refusal is not None
+        if record.stop is not None or record.has_timed_out or was_refused:  # a retry would not help
             return launch.AssignmentStatus.STOPPED
         if record.outcome is launch.JobState.FAILED and not record.is_interrupted:
             return launch.AssignmentStatus.FAILED

@@ -60,6 +60,7 @@ def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
         "choice": spec.choice,
         "launch_id": spec.job_id,
         "recipe": spec.recipe,
+        "output": spec.output,
         "sweep_line": spec.sweep.line if spec.sweep else 0,
     }
     if spec.hooks:

@@ -19,7 +19,7 @@ from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.client import job_metrics
 from frogzmq.fabric.client.store import StoreClient
-from frogzmq.fabric.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE, TRAINER_MARKER_PREFIX
+from frogzmq.fabric.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.wire.launch import Device, JobSpec
@@ -225,7 +225,7 @@ class Workspace:
         target = resolve_inside(root, self._spec.output)
         files.remove_tree(target)
         shutil.copytree(source, target, symlinks=True, copy_function=_copy_regular_file)
-        for pattern in (f"{TRAINER_MARKER_PREFIX}*", job_metrics.FILE_NAME, job_metrics.UNSAVED_FILE_NAME):
+        for pattern in (job_metrics.FILE_NAME, job_metrics.UNSAVED_FILE_NAME):
             for path in earlier.glob(pattern):
                 shutil.copy2(path, self._directory)
 

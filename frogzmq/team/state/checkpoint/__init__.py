@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from frogzmq.backend.tensors.conversion import Bytes
 from frogzmq.base.advice import option
-from frogzmq.base.files import expand_path
+from frogzmq.base.files import disk_of, expand_path
 from frogzmq.base.logs import log_routine
 from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
@@ -23,12 +23,12 @@ from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.config import environment, locate_runtime_dir
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.store import checkpoint_entries
-from frogzmq.fabric.store.checkpoints import DISK_TIMEOUT_S, PREVIOUS_SUFFIX, CheckpointFiles
+from frogzmq.fabric.store.checkpoints import DISK_TIMEOUT_S, CheckpointFiles
 from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.runs import StoredRun
 from frogzmq.fabric.store.states import data_chunks
 from frogzmq.fabric.wire.team import StateManifest
 from frogzmq.team.state.checkpoint.background import BackgroundWriter
-from frogzmq.team.state.checkpoint.decision import Action
 from frogzmq.team.state.checkpoint.finite import FiniteCheck
 from frogzmq.team.state.content import Assembly, Content
 
@@ -45,7 +45,9 @@ MAX_INTERVAL_S = 1800.0
 REPEAT_ERROR_INTERVAL_S = 600.0  # a failure that persists is logged again this often
 
 
-def _load_newest(files: CheckpointFiles, action: Action = Action.CONTINUE) -> Content | None:
+def _load_newest(
+    files: CheckpointFiles, suffix: str = ".json", accepts: Callable[[StateManifest], bool] | None = None
+) -> Content | None:
     def read(manifest: StateManifest) -> Content | None:
         assembly = Assembly([manifest])
         assembly.fill(files.read_chunk)
@@ -53,9 +55,7 @@ def _load_newest(files: CheckpointFiles, action: Action = Action.CONTINUE) -> Co
             assembly.fill(files.read_renamed_chunks(assembly.missing).get)
         return None if assembly.missing else assembly.contents()[0]
 
-    if action is Action.BEGIN:  # a new run starts from an initial state that was written for it
-        return files.load(read, accepts=lambda manifest: not manifest.position.data)
-    return files.load(read, PREVIOUS_SUFFIX if action is Action.RESTORE else ".json")
+    return files.load(read, suffix, accepts)
 
 
 def _announce() -> None:
@@ -101,11 +101,10 @@ class Checkpoint:
     Example:
         ```python
         checkpoint = frogzmq.Checkpoint("out/checkpoint", steps=500)
-        team = frogzmq.Team(model, optimizer, checkpoint=checkpoint, resume="unfinished")
+        team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
         ```
     """
 
-    _is_decided = False  # whether an integration has already chosen between a new run and a resume
     _has_default_interval = False  # pickles of earlier releases lack it
 
     def __init__(
@@ -223,16 +222,35 @@ class Checkpoint:
             ConfigError: If the directory cannot be created or read.
             IntegrityError: If all checkpoints in the directory are damaged.
         """
-        return self._load(Action.CONTINUE)
+        return self._start(lambda: _load_newest(self._files))
 
-    def _load(self, action: Action) -> Content | None:
+    def _load(self, run: StoredRun | None) -> Content | None:
+        """Load ``run``. A new run starts from the initial state that was written for it, if there is one."""
+        if run is None:
+            return self._start(
+                lambda: _load_newest(self._files, accepts=lambda saved: not saved.position.data)
+            )
+        files = self._files if run.is_current_in(self.folder) else CheckpointFiles(run.directory)
+        return self._start(lambda: _load_newest(files, run.paths[0].suffix))
+
+    def _require_room(self, nbytes: int) -> None:
+        """Raise ``ConfigError`` unless a state of this size can be written."""
+        if self.error:
+            raise ConfigError(f"{self.error} Choose another checkpoint directory, or make this one writable.")
+        if (free := disk_of(self.folder).free) < nbytes:
+            raise ConfigError(
+                f"Cannot store checkpoints in {self.folder}: each needs {format_bytes(nbytes)}, but its disk "
+                f"has {format_bytes(free)} free. Free some space, or choose a directory on another disk."
+            )
+
+    def _start(self, load: Callable[[], Content | None]) -> Content | None:
         self.wait()
         self._last_step = 0
         self._last_time = time.monotonic()
         self._logged_cause = ""
         self._default_interval_s = DEFAULT_INTERVAL_S
         self._set_error(self._files.prepare())
-        content = _load_newest(self._files, action)
+        content = load()
         if content is not None:
             self._last_step = content.position.step
         self._register()

@@ -1,124 +1,228 @@
-"""Applies ``resume=``, ``--new`` and ``--resume`` to a checkpoint directory that the script has named."""
+"""Carries out the ``decision`` in a checkpoint directory, and writes the record from which it is made."""
 
 from __future__ import annotations
 
-from collections.abc import Set
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any, NoReturn
 
+from frogzmq.base.platform import files
 from frogzmq.base.text import list_some
-from frogzmq.fabric.client.launches import LaunchInfo
-from frogzmq.fabric.client.script import digest_words
+from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.launches import explain_refusal
+from frogzmq.fabric.client.project_files import describe_edit
 from frogzmq.fabric.config import path_for_user
-from frogzmq.fabric.store.checkpoints import PREVIOUS_SUFFIX, CheckpointFiles
-from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fabric.wire.team import Position, Setup, StateManifest
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.store.runs import (
+    RunLock,
+    StoredRun,
+    finishing_marker,
+    list_runs,
+    switch_run,
+    teams_using,
+    without_copies,
+)
+from frogzmq.fabric.wire.limits import TEAM_MEMBERS
+from frogzmq.fabric.wire.runs import CheckpointRecord, Refusal, RunChoice
+from frogzmq.fabric.wire.team import Position, Setup
+from frogzmq.team.launch.exits import is_interactive
+from frogzmq.team.launch.process import EndedLoop, ScriptProcess, can_compare_code, is_in_ray_worker
+from frogzmq.team.launch.training import Training
 from frogzmq.team.protocol.events import Log
-from frogzmq.team.state.checkpoint import finishing
-from frogzmq.team.state.checkpoint.decision import Action, Default, Reason, SavedRun, decide
-from frogzmq.team.state.checkpoint.resume import WITHOUT_CHECKPOINT, read_saved_run
+from frogzmq.team.protocol.setups import changed_settings
+from frogzmq.team.schedule import name_of
+from frogzmq.team.state.checkpoint.decision import (
+    Decision,
+    Request,
+    Resume,
+    decide,
+    has_command,
+    is_finished,
+    setup_of,
+)
 from frogzmq.team.state.checkpoint.stops import forget_stops
 
 LISTED_SETTINGS = 3
 
 
 class DirectoryChoice:
-    """Chooses the run with which a member starts. The directory keeps that run until ``settle``.
+    """One member's use of a checkpoint directory, which keeps its current run until ``settle``.
 
-    Another process may be saving a running team's checkpoints there, which this member will then join.
-
-    Args:
-        setup: Describes the script.
-        run_fields: The names of its settings in which an unfinished run must be equal to be resumed.
+    This member may yet join a running team, or be refused by one.
 
     Attributes:
-        launch: The launch, with a command.
-        action: Which checkpoint to load.
-        remedy: How the script can begin a new run instead.
+        decision: Which run to load, once the directory is open.
     """
 
-    def __init__(
-        self, directory: Path, launch: LaunchInfo, default: Default, setup: Setup, run_fields: Set[str]
-    ) -> None:
+    def __init__(self, directory: Path, process: ScriptProcess, request: Request, training: Training) -> None:
+        launch = request.launch
         self._directory = directory
-        self._shown = path_for_user(directory)
-        self._default = default
-        self._setup = setup
-        self._settings = {name: text for name, text in setup.settings.items() if name in run_fields}
-        # A script's first fold must not resume its third, which was interrupted in the same directory.
-        earlier_loops = finishing.begin_loop(directory)
-        command = launch.command or digest_words([setup.command, str(earlier_loops)])
-        self.launch = launch.model_copy(update={"command": command})
-        self._current = read_saved_run(directory)
-        previous = read_saved_run(directory, PREVIOUS_SUFFIX)
-        self.action, self._reason = decide(self.launch, default, self._current, previous, self._settings)
-        self._is_settled = self.action is Action.CONTINUE
-        self.remedy = 'pass resume="never" once'
-        if default is Default.RESUME:
-            self.remedy = 'pass resume="unfinished" or "never"'
+        self._shown = os.fspath(path_for_user(directory))
+        self._process = process
+        self._training = training
+        self._project = process.files(launch)
+        loops = sum(loop.directory == directory for loop in process.ended)
+        self._request = request._replace(
+            earlier_loops=loops,
+            earlier_commands=process.earlier_commands(launch, loops),
+            changed_files=self._changed_files if can_compare_code(launch) else None,
+        )
+        self._lock: RunLock | None = None
+        self._is_settled = False
+        self._commands = [request.setup.command]
+        self._trainings = [launch.training_id]
+        self.decision = Decision()
 
-    def warnings(self) -> list[Log]:
-        is_missing = self._current is None and self.action is Action.CONTINUE
-        if is_missing and self.launch.choice is RunChoice.RESUME:
-            return [Log(f"There is no checkpoint in {self._shown}. {WITHOUT_CHECKPOINT}")]
-        if self._reason is Reason.UNKNOWN_COMMAND and self._current is not None and self._current.step:
-            text = (
-                f"Warning: The checkpoint in {self._shown} does not record its command, so it is resumed, "
-                f"although it may be from another experiment. For a new run, {self.remedy}."
-            )
-            return [Log(text)]
+    def _changed_files(self, recipe: Mapping[str, str]) -> list[str]:
+        shares = self._request.launch.shares
+        changed_shares = [name for name, digest in shares.items() if recipe.get(name, digest) != digest]
+        return [*self._project.digests.changed(recipe), *changed_shares]
+
+    # ------------------------------------------------------------------------------------ beginning
+    def open(self, job: str, *, has_state: bool) -> list[Log]:
+        """Decide, and keep other teams out. With ``has_state``, an interrupted loop continues instead.
+
+        Raises:
+            ConfigError: If another team is using the directory, or the user must choose what to do.
+        """
+        team, checkpoints = name_of(job)[:8], CheckpointFiles(self._directory)
+        checkpoints.prepare()
+        with ExitStack() as stack:
+            with suppress(ConfigError):  # the directory is read-only
+                stack.enter_context(checkpoints.editing())
+            teams = teams_using(self._directory)
+            if teams - {team}:
+                raise ConfigError(
+                    f"Another run is training in {self._shown} now. Wait for it, or give this one its own "
+                    "checkpoint or output directory. To train one model with differing arguments, "
+                    "give all processes one name, with `frogzmq run --job NAME` or the option job=NAME."
+                )
+            if not has_state:
+                self.decision = decide(self._request, without_copies(list_runs(self._directory)), self._shown)
+            if self.decision.refusal is not None and not teams:  # a running teammate has decided already
+                self._refuse(self.decision.refusal)
+            self._lock = RunLock(self._directory, team)
+            self._lock.acquire()
+        if not (teams or self._request.earlier_loops):
+            for marker in self._directory.glob("step-*.finishing"):  # of leaders that have failed
+                with suppress(OSError):
+                    files.remove(marker)
+        return [] if has_state else self._begin()
+
+    def _begin(self) -> list[Log]:
+        run, request = self.decision.run, self._request
+        if run is not None and has_command(run, request):
+            self._commands += run.record.commands
+        if self.decision.is_automatic:
+            return [Log(f"Continuing the unfinished run of this command in {self._shown}.", routine=True)]
+        is_expected = request.launch.choice is RunChoice.RESUME or request.resume is Resume.FRAMEWORK
+        if run is None and is_expected and request.launch.choice is not RunChoice.NEW:
+            without = "Training begins at step 0, unless another member has a state."
+            return [Log(f"There is no checkpoint in {self._shown}. {without}")]
         return []
 
+    def refuse_other_stream(self, step: int) -> None:
+        """Refuse to continue by default, because a stream differs from that of the run's earlier steps."""
+        if self.decision.is_automatic:
+            self._refuse(Refusal(reason=describe_edit(["the training data"], step, self._shown)))
+
+    def _refuse(self, refusal: Refusal) -> NoReturn:
+        launch = self._request.launch
+        self._training.report(Position(), refusal=refusal)
+        main: Any = sys.modules.get("__main__")
+        if launch.journal:  # the launcher prints both commands
+            text = refusal.explain("pass --resume to `frogzmq run`", "pass --new")
+        elif self._request.changed_files is None or launch.id:  # a notebook, or another launcher
+            text = refusal.explain('pass resume="always" beside checkpoint=', 'pass resume="never" once')
+        else:
+            program = ["-m", main.__spec__.name] if getattr(main, "__spec__", None) else sys.argv[:1]
+            text = explain_refusal(refusal, ["run", "--nnodes", f"1:{TEAM_MEMBERS}", *program, *sys.argv[1:]])
+        raise ConfigError(text)
+
     def settle(self, position: Position) -> list[Log]:
-        """Set aside all checkpoints but those of the run at ``position``. Later calls do nothing."""
+        """Set aside all runs but the one that the team trains at ``position``. Later calls do nothing."""
         if self._is_settled:
             return []
         self._is_settled = True
-        return [*self._switch_to(position), *self._warn_about_other_command(position)]
-
-    def _warn_about_other_command(self, position: Position) -> list[Log]:
-        command = position.setup.command if position.setup else ""
-        expects_new_run = self._default is Default.UNFINISHED and self.action is Action.BEGIN
-        if not expects_new_run or command in ("", self._setup.command):
+        chosen, replaced = self.decision.run, self.decision.replaced
+        if chosen is not None and chosen.is_current_in(self._directory):
             return []
-        text = (
-            "Warning: This process has joined a team that began with other arguments, so both train one "
-            "model. If it is another experiment, stop it, and give it its own job= and checkpoint=."
-        )
-        return [Log(text)]
+        run_ids = [position.run_id, *([chosen.position.run_id] if chosen else [])]
 
-    def _switch_to(self, position: Position) -> list[Log]:
-        def belongs(manifest: StateManifest) -> bool:
-            saved = manifest.position
-            is_initial_state = not saved.data
-            return (
-                is_initial_state or saved.run_id == position.run_id or SavedRun.at(saved).is_from(self.launch)
+        def is_over(run: StoredRun) -> bool:
+            return is_finished(run) or (replaced is not None and run.position == replaced.position)
+
+        with CheckpointFiles(self._directory).editing():
+            runs = list_runs(self._directory)
+            current = next((run for run in runs if run.position.run_id in run_ids), None)
+            changed = switch_run(self._directory, runs, current, is_over)
+        messages = [self._describe(run, path, is_over(run)) for run, path in changed]
+        if current is not None and not current.is_current_in(self._directory):
+            messages.append(
+                Log(f"Restored the run that was set aside in {path_for_user(current.directory)}.")
             )
+        if messages:
+            forget_stops(self._directory)
+        return messages
 
-        if self._current is None and self.action is Action.BEGIN:
-            return []
-        renamed = CheckpointFiles(self._directory).switch_run(belongs)
-        if not renamed and self.action is Action.BEGIN:
-            return []
-        forget_stops(self._directory)
-        if self.action is Action.RESTORE:
-            other = " The run that had replaced it is set aside instead." if renamed else ""
-            return [Log(f"Restored the run that was set aside in {self._shown}.{other}")]
-        return [Log(self._describe_new_run(renamed[-1]))]
+    def _describe(self, run: StoredRun, path: Path, is_over: bool) -> Log:
+        text = f"The earlier run, at step {run.position.step}, is set aside in {path_for_user(path)}"
+        if is_over:
+            why = "it has finished" if is_finished(run) else "this launch starts over"
+            return Log(
+                f"{text}, because {why}. It is kept until another run ends or is replaced.", routine=True
+            )
+        why = "it has another command"
+        if has_command(run, self._request):
+            why = (
+                list_some(changed_settings(self._request.setup, setup_of(run)), LISTED_SETTINGS, "; ") or why
+            )
+        return Log(f"{text}, because {why}. It is unfinished, and its own command and settings continue it.")
 
-    def _describe_new_run(self, renamed: Path) -> str:
-        earlier = self._current
-        assert earlier is not None
-        changed = list_some(earlier.changed_settings(self._settings), LISTED_SETTINGS)
-        why = {
-            Reason.OPTION: "of --new",
-            Reason.DEFAULT: 'of resume="never"',
-            Reason.FINISHED: "the earlier one has finished",
-            Reason.OTHER_COMMAND: "the unfinished one is from another command or loop",
-            Reason.OTHER_SETTINGS: f"the unfinished one had other settings ({changed})",
-        }[self._reason]
-        text = f"Starting a new run, because {why}. The earlier checkpoint is now {path_for_user(renamed)}."
-        if self._reason in (Reason.OTHER_COMMAND, Reason.OTHER_SETTINGS):
-            return f"{text} Its own command continues it, until another run is set aside."
-        if earlier.record.is_finished:
-            return text
-        return f"{text} To get it back, delete the step-N.json files, and change that suffix to .json."
+    # --------------------------------------------------------------------------------------- saving
+    def add_members(self, setups: Iterable[Setup]) -> None:
+        """Let the run continue under the command, and within the launch, of each of these members."""
+        for setup in setups:
+            self._commands = _with(self._commands, setup.command)
+            self._trainings = _with(self._trainings, setup.training_id)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the fields that a checkpoint adds to its position."""
+        launch, setup = self._request.launch, self._request.setup
+        base = Path(".")
+        with suppress(ValueError):  # it is outside the working directory
+            base = self._project.digests.base.relative_to(Path(launch.directory).absolute())
+        record = CheckpointRecord(
+            launch=launch.id,
+            number=launch.number,
+            earlier_loops=self._request.earlier_loops,
+            command=launch.command or setup.command,
+            commands=_with(self._commands, setup.command),
+            trainings=self._trainings,
+            recipe=self._project.recipe() | launch.shares,
+            base=base.as_posix() if str(base).isprintable() else ".",
+            seed=launch.seed,
+        )
+        return {"record": record, "latest_setup": setup}
+
+    def end_loop(self, position: Position, *, is_leader: bool) -> None:
+        """Note that the run has taken its last step. Call this before the final checkpoint is saved."""
+        self._process.ended.append(EndedLoop(self._directory, position.step, position.lineage, is_leader))
+        if is_leader:
+            with suppress(OSError):  # the checkpoint reports a directory that cannot be written
+                finishing_marker(self._directory, position.step).touch()
+
+    def close(self) -> None:
+        """Let other teams use the directory. Call this once the last checkpoint is written."""
+        if self._lock is not None:
+            self._lock.release()
+        if is_interactive() or is_in_ray_worker():  # these processes outlive the user's code
+            self._process.finish_runs()
+
+
+def _with(names: list[str], name: str) -> list[str]:
+    """Return the distinct names, of which the oldest are dropped if there are too many."""
+    return list(dict.fromkeys([name, *names]))[:TEAM_MEMBERS]

@@ -1,122 +1,149 @@
-"""Decides between a new run and a resume, for every front end. This module does no I/O."""
+"""Decides between a new run, a resume and a refusal, for every front end. This module does no I/O.
+
+A launch continues the unfinished run that has its command and settings. Otherwise it begins a new run, and
+keeps the unfinished one. If only code or data have changed, it is refused.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
-from types import MappingProxyType
 from typing import NamedTuple
 
 from frogzmq.fabric.client.launches import LaunchInfo
-from frogzmq.fabric.wire.runs import CheckpointRecord, RunChoice
-from frogzmq.fabric.wire.team import Position, Setup
-
-NO_SETTINGS: Mapping[str, str] = MappingProxyType({})
-
-
-class Default(Enum):
-    """What a front end does with the checkpoint of another launch."""
-
-    RESUME = auto()  # `resume="always"`, or `resume_from_checkpoint`
-    NEW = auto()  # `resume="never"`, or a Trainer's plain `train()`
-    SAME_COMMAND = auto()  # `--team` resumes an unfinished run of the same command
-    UNFINISHED = auto()  # `resume="unfinished"` also resumes a run whose command is unknown
+from frogzmq.fabric.client.project_files import describe_edit
+from frogzmq.fabric.store.runs import StoredRun
+from frogzmq.fabric.wire.runs import Refusal, RunChoice
+from frogzmq.fabric.wire.team import Setup
+from frogzmq.team.protocol.samples import have_same_samples
+from frogzmq.team.protocol.setups import changed_settings, frozen_differences
 
 
-class Action(Enum):
-    CONTINUE = auto()  # from the checkpoint, if there is one
-    BEGIN = auto()  # a new run, after setting aside the checkpoint, if there is one
-    RESTORE = auto()  # continue from the checkpoint that was set aside
+class Resume(Enum):
+    """What the script asks for. The options ``--new`` and ``--resume`` take precedence."""
+
+    DEFAULT = None
+    UNFINISHED = "unfinished"  # as the default, but also if the code cannot be compared
+    ALWAYS = "always"
+    NEVER = "never"
+    FRAMEWORK = auto()  # as ALWAYS, but with the checkpoint's learning rate, as `resume_from_checkpoint` is
 
 
-class Reason(Enum):
-    SAME_LAUNCH = auto()
-    OPTION = auto()  # `--new` or `--resume`
-    DEFAULT = auto()
-    SAME_COMMAND = auto()
-    OTHER_COMMAND = auto()
-    OTHER_SETTINGS = auto()
-    UNKNOWN_COMMAND = auto()
-    FINISHED = auto()
+class Request(NamedTuple):
+    """The training run that is about to begin.
+
+    Attributes:
+        setup: Describes the script, with all settings that identify its run.
+        data: Describes the dataset and its order.
+        earlier_loops: The number of loops that the script has ended in this directory.
+        earlier_commands: The digests under which release 0.13 has recorded the command.
+        changed_files: Returns the files that differ from a recipe. None if the code cannot be compared.
+    """
+
+    launch: LaunchInfo
+    resume: Resume
+    setup: Setup
+    data: str
+    earlier_loops: int = 0
+    earlier_commands: frozenset[str] = frozenset()
+    changed_files: Callable[[Mapping[str, str]], list[str]] | None = None
 
 
 class Decision(NamedTuple):
-    action: Action
-    reason: Reason
+    """Which run to continue. Without one, and without a refusal, a new run begins.
 
-
-class SavedRun(NamedTuple):
-    """The newest checkpoint of a directory. ``began_in`` and ``settings`` are from its run's setup."""
-
-    step: int
-    record: CheckpointRecord
-    began_in: str = ""
-    settings: Mapping[str, str] = NO_SETTINGS
-
-    @classmethod
-    def at(cls, position: Position) -> SavedRun:
-        setup = position.setup or Setup()
-        return cls(position.step, position.record or CheckpointRecord(), setup.training_id, setup.settings)
-
-    def is_from(self, launch: LaunchInfo) -> bool:
-        """Return whether ``launch`` began or saved this same training run before it was restarted."""
-        first_launch, _, first_number = self.began_in.partition("/")
-        has_begun = launch.includes(first_launch) and first_number == str(launch.number)
-        return has_begun or (launch.includes(self.record.launch) and self.record.number == launch.number)
-
-    def has_command_of(self, launch: LaunchInfo) -> bool:
-        return self.record.command == launch.command and self.record.allows_seed(launch.seed)
-
-    def changed_settings(self, settings: Mapping[str, str]) -> list[str]:
-        """Describe those of the script's settings with which this run did not begin."""
-        return [
-            f"{name} was {self.settings[name]}, and is now {value}"
-            for name, value in settings.items()
-            if self.settings.get(name, value) != value
-        ]
-
-
-def decide(
-    launch: LaunchInfo,
-    default: Default,
-    current: SavedRun | None,
-    previous: SavedRun | None = None,
-    settings: Mapping[str, str] = NO_SETTINGS,
-) -> Decision:
-    """Decide what to do with the ``current`` checkpoint, and the ``previous`` one that was set aside.
-
-    ``settings`` are those of the script that count as a part of its command.
+    Attributes:
+        is_automatic: Whether the run continues only because nothing has changed.
+        replaced: The unfinished run that the user has given up for the new one.
     """
-    if current is not None and current.is_from(launch):
-        return Decision(Action.CONTINUE, Reason.SAME_LAUNCH)
-    has_used_option = current is not None and launch.includes(current.record.launch)
-    if launch.choice is RunChoice.NEW and not has_used_option:
-        return Decision(Action.BEGIN, Reason.OPTION)
-    if launch.choice is RunChoice.RESUME and not has_used_option:
-        action = Action.RESTORE if current is None and previous is not None else Action.CONTINUE
-        return Decision(action, Reason.OPTION)
-    if default is Default.UNFINISHED and current is not None and not current.record.command:
-        return Decision(Action.CONTINUE, Reason.UNKNOWN_COMMAND)
-    if default in (Default.SAME_COMMAND, Default.UNFINISHED):
-        return _decide_by_command(launch, current, previous, settings)
-    return Decision(Action.CONTINUE if default is Default.RESUME else Action.BEGIN, Reason.DEFAULT)
+
+    run: StoredRun | None = None
+    is_automatic: bool = False
+    replaced: StoredRun | None = None
+    refusal: Refusal | None = None
 
 
-def _decide_by_command(
-    launch: LaunchInfo, current: SavedRun | None, previous: SavedRun | None, settings: Mapping[str, str]
-) -> Decision:
-    def matches(run: SavedRun) -> bool:
-        return run.has_command_of(launch) and not run.changed_settings(settings)
+def setup_of(run: StoredRun) -> Setup:
+    return run.position.latest_setup or run.position.setup or Setup()
 
-    if current is not None and matches(current):  # it has replaced the previous run on purpose
-        if current.record.is_finished:
-            return Decision(Action.BEGIN, Reason.FINISHED)
-        return Decision(Action.CONTINUE, Reason.SAME_COMMAND)
-    if previous is not None and matches(previous) and not previous.record.is_finished:
-        return Decision(Action.RESTORE, Reason.SAME_COMMAND)
-    if current is None:
-        return Decision(Action.BEGIN, Reason.DEFAULT)
-    if current.record.is_finished:
-        return Decision(Action.BEGIN, Reason.FINISHED)
-    is_same_command = current.has_command_of(launch)
-    return Decision(Action.BEGIN, Reason.OTHER_SETTINGS if is_same_command else Reason.OTHER_COMMAND)
+
+def is_finished(run: StoredRun) -> bool:
+    """Return whether a run has finished. Release 0.13 has not recorded that for a Trainer's own script."""
+    is_complete = setup_of(run).settings.get("steps") == str(run.position.step)
+    return run.record.is_finished or (not run.record.command and is_complete)
+
+
+def is_from(run: StoredRun, launch: LaunchInfo) -> bool:
+    """Return whether ``launch`` began or saved this same training run before it was restarted."""
+    record = run.record
+    began_in = run.position.setup.training_id if run.position.setup else ""
+    for training_id in (f"{record.launch}/{record.number}", began_in, *record.trainings):
+        launch_id, _, number = training_id.partition("/")
+        if launch.includes(launch_id) and number == str(launch.number):
+            return True
+    return False
+
+
+def _has_no_command(run: StoredRun) -> bool:
+    return not (run.record.command or setup_of(run).command)
+
+
+def has_command(run: StoredRun, request: Request) -> bool:
+    record = run.record
+    if not record.allows_seed(request.launch.seed):
+        return False
+    if record.commands:
+        return request.setup.command in record.commands and record.earlier_loops == request.earlier_loops
+    if _has_no_command(run):  # it is from before release 0.13, and may be this command's
+        return not run.is_set_aside
+    return (record.command or setup_of(run).command) in request.earlier_commands
+
+
+def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the directory") -> Decision:
+    """Decide what to do with the ``runs`` of the directory that is ``shown``. The latest comes first."""
+    launch = request.launch
+    alike = [run for run in runs if not changed_settings(request.setup, setup_of(run))]
+    if restarted := [run for run in alike if is_from(run, launch)]:
+        return Decision(restarted[0])
+    own = [run for run in runs if has_command(run, request) and not is_finished(run)]
+    same = next((run for run in own if run in alike), None)
+    has_saved_it = same is not None and launch.includes(same.record.launch)
+    choice = RunChoice.DEFAULT if has_saved_it else launch.choice  # an option applies only once
+    if choice is RunChoice.NEW or (choice is RunChoice.DEFAULT and request.resume is Resume.NEVER):
+        return Decision(replaced=same)
+    is_asked_by_script = request.resume in (Resume.ALWAYS, Resume.FRAMEWORK)
+    if choice is RunChoice.RESUME or is_asked_by_script:
+        # A script's second fold must not continue its first, unless the script itself asks for that.
+        of_this_loop = [run for run in runs if run.record.earlier_loops == request.earlier_loops]
+        latest = runs if is_asked_by_script else of_this_loop
+        return Decision(same or next(iter([*own, *latest]), None))
+    if same is None or (same.position.data and not same.position.step):
+        return Decision(replaced=same)
+    is_damaged = not same.position.data  # loading it reports that, unless another member has the state
+    if has_saved_it or is_damaged:
+        return Decision(same)
+    if refusal := _find_refusal(request, same, shown):
+        return Decision(refusal=refusal)
+    return Decision(same, is_automatic=True)
+
+
+def _find_refusal(request: Request, run: StoredRun, shown: str) -> Refusal | None:
+    saved, step = setup_of(run), run.position.step
+    fundamental = []  # the changes with which the run cannot continue
+    if run.position.data != request.data:
+        fundamental.append(f"the dataset (from {run.position.data} to {request.data})")
+    if frozen_differences(request.setup, saved):
+        fundamental.append("the frozen base model")
+    changed = request.changed_files(run.record.recipe) if request.changed_files else []
+    if not fundamental and not have_same_samples(request.setup, saved):
+        changed.append("the training data")
+    if changed or fundamental:
+        return Refusal(
+            reason=describe_edit([*changed, *fundamental], step, shown), can_resume=not fundamental
+        )
+    if request.resume is Resume.DEFAULT and (request.changed_files is None or _has_no_command(run)):
+        return Refusal(
+            reason=f"There is an unfinished run at step {step} in {shown}, and its code cannot be compared "
+            "with the code that is running now."
+        )
+    return None

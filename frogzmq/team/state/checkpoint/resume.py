@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Protocol
 
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.fabric.config import path_for_user
-from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.store.runs import StoredRun
 from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.protocol.events import Log
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.state.checkpoint.decision import Action, SavedRun
 from frogzmq.team.state.checkpoint.stops import is_stop_lifted
 from frogzmq.team.state.content import describe
-
-WITHOUT_CHECKPOINT = "Training begins at step 0, unless another member has a state."
 
 
 class ReplicatedState(Protocol):
@@ -80,15 +76,6 @@ def _check_seed(position: Position, seed: int | None, source: str) -> None:
         )
 
 
-def read_saved_run(directory: Path, suffix: str = ".json") -> SavedRun | None:
-    """Describe the newest checkpoint in a directory. One that is damaged has an empty record."""
-    files = CheckpointFiles(directory)
-    if not files.has_checkpoints(suffix):
-        return None
-    saved = files.saved(suffix)
-    return SavedRun.at(saved[0].manifest.position if saved else Position())
-
-
 def find_start(
     state: ReplicatedState,
     setup: Setup,
@@ -97,13 +84,13 @@ def find_start(
     interrupted: Position | None,
     *,
     seed: int | None = None,
-    action: Action = Action.CONTINUE,
+    run: StoredRun | None = None,
 ) -> Start:
     """Load the checkpoint, if there is one.
 
     ``setup`` describes the script. ``initial`` is the position of its own state, and describes its data.
     ``interrupted`` is the position of an earlier loop of the same ``Team``, whose state is still in memory.
-    ``seed`` is that of ``--team``. ``action`` selects the checkpoint.
+    ``seed`` is that of ``--team``. ``run`` is the one to load, or None to begin a new one.
     """
     data = initial.data
     if interrupted is not None and interrupted.step:
@@ -115,7 +102,7 @@ def find_start(
         return Start(_initial_position(state, setup, initial))
     checkpoint.allow_infinities(state.read())
     try:
-        content = checkpoint._load(action)
+        content = checkpoint._load(run)
     except IntegrityError as error:
         return Start(_initial_position(state, setup, initial), damage=error)
     if content is None:
@@ -129,9 +116,11 @@ def find_start(
     _check_seed(content.position, seed, source)
     _check_data(content.position, data, source)
     warnings = state.resume(content.value, source)
-    position = content.position.model_copy(update={"resumed": True, "members": 0})
+    position = content.position.model_copy(
+        update={"resumed": True, "members": 0, "record": None, "latest_setup": None}
+    )
     messages = [Log(f"Loaded the checkpoint for step {position.step}.", routine=True), *map(Log, warnings)]
-    if action is Action.CONTINUE and is_stop_lifted(checkpoint.folder, position.step):
+    if run is not None and is_stop_lifted(run.directory, position.step):
         position = position.model_copy(update={"stopped_with": None})
         messages.append(Log("This run was stopped early at that step, and now continues.", routine=True))
     return Start(position, messages=messages)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Collection
 
 from frogzmq.base.text import format_duration, list_some
-from frogzmq.fabric.client.launches import combine_reports, last_warning
+from frogzmq.fabric.client.launches import combine_reports, explain_refusal
 from frogzmq.fabric.wire.launch import JobState, JobStatus, Results, exit_text
 from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES, LOSS
 from frogzmq.fleet.commands import EXIT_INTERRUPTED
@@ -95,8 +96,8 @@ def closing_warnings(job: Job, silent: Collection[Machine] = ()) -> list[str]:
             "from an earlier run."
         )
     report = combine_reports(status.training for status in job.last_seen.values() if status.training)
-    if changes := last_warning(report):
-        warnings.append(changes)
+    if report is not None and report.refusal is not None:
+        warnings.append(explain_refusal(report.refusal, sys.argv[1:]))
     line = f"Line {job.info.sweep.line}: " if job.info.sweep else ""
     return [f"warning: {line}{text}" for text in warnings]
 

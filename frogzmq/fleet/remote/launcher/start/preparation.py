@@ -41,6 +41,7 @@ from frogzmq.fleet.remote.launcher.start.direct import DirectStart
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 from frogzmq.fleet.remote.launcher.start.queueing import QueuedStart, survey_for_queue
 from frogzmq.fleet.remote.launcher.start.sweep_plan import SweepPlan
+from frogzmq.fleet.remote.launcher.stored_runs import refuse_edited_run
 from frogzmq.fleet.remote.names import join_names
 from frogzmq.fleet.remote.sealing import seal_instruction
 from frogzmq.fleet.remote.worker.validation import check_spec
@@ -107,6 +108,9 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         shipment = add_contents(store, contents, stack, display.progress)
         recipe = describe_inputs(contents, shipment, options.sweep)
         specs = [spec.model_copy(update={"recipe": recipe}) for spec in specs]
+        if options.is_queued or options.detach:  # otherwise the script's own, exact answer arrives soon
+            for spec in specs:
+                refuse_edited_run(contents.root, spec, contents.output_files.get(spec.output, []))
         record_outputs(records, contents, specs, display.say, has_team=options.has_team(contents))
         specs = _complete(cluster, store, specs, shipment, contents, start)
         if not options.has_team(contents):

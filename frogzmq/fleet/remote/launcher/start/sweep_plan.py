@@ -67,7 +67,8 @@ class SweepPlan:
 
     @property
     def outputs(self) -> SweepOutputs:
-        return SweepOutputs(self._all_outputs, [line.output for line in self.lines.values() if line.output])
+        shipped = {line.output: line.arguments for line in self.lines.values() if line.output}
+        return SweepOutputs(self._all_outputs, shipped)
 
     @property
     def command(self) -> CommandLine:
