@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.jobs import SCRIPT_NAME_CHARS, fit_name
 from frogzmq.fabric.client.script import digest_words
 from frogzmq.fabric.config import as_range
 from frogzmq.fabric.wire.limits import TEAM_MEMBERS
@@ -14,7 +15,6 @@ from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fleet.local import launcher, scripts
 from frogzmq.integrations.programs.hooks import Hooks
 
-NAME_CHARS = 64
 DIGEST_CHARS = 6
 
 
@@ -39,14 +39,14 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
     else:
         scripts.require_python_script(Path(run.script), run.script)
         command = [sys.executable, run.script, *run.arguments]
-    name, nnodes = Path(run.script).name, "1"
+    name, nnodes = fit_name(Path(run.script).name, SCRIPT_NAME_CHARS), "1"
     if hooks is not None and hooks.mode == "team":
         nnodes = f"1:{TEAM_MEMBERS}"
         words = [*run.arguments, *hooks.batch_flags]
         if hooks.seed:
             words.append(f"--seed={hooks.seed}")
         if words:  # all experiments with a program would otherwise join one team
-            name = f"{name[: NAME_CHARS - DIGEST_CHARS - 1]}-{digest_words(words)[:DIGEST_CHARS]}"
+            name = f"{name}-{digest_words(words)[:DIGEST_CHARS]}"
     if run.nnodes is not None:
         nnodes = run.nnodes
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")
@@ -57,7 +57,7 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
         )
     spec = launcher.LaunchSpec(
         command,
-        (run.job or name)[:NAME_CHARS],
+        fit_name(run.job or name),
         min_nodes,
         run.nproc,
         run.node_rank,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import time
 from dataclasses import dataclass, field
@@ -15,7 +14,7 @@ from frogzmq.base.text import format_bytes, list_some
 from frogzmq.base.types import PeerId
 from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.client.jobs import derive_job_name
+from frogzmq.fabric.client.jobs import matching_teams
 from frogzmq.fabric.client.peer_query import read_snapshot
 from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.config import locate_runtime_dir
@@ -28,7 +27,6 @@ SERVING_ADVICE = (
     "A machine serves its checkpoints only while its peer runs. Start `frogzmq peer` on a machine that has "
     "trained, and check `frogzmq peers`."
 )
-_WORKER_SUFFIX = re.compile(r"-[0-9a-f]{6}$")  # of a job that was launched on workers
 
 
 @dataclass
@@ -92,11 +90,9 @@ class CheckpointCatalog:
         Raises:
             ConfigError: If there is none.
         """
-        # `frogzmq run` shortens a name and drops a script's directory, and `frogzmq peek` shows a prefix.
-        variants = (name, name[:64], Path(name).name, name.removeprefix("team "))
-        jobs = {derive_job_name("team", variant).removeprefix("team ") for variant in variants}
         runs = self.runs()
-        named = [run for run in runs if jobs & {run[0].label.job, _WORKER_SUFFIX.sub("", run[0].label.job)}]
+        teams = matching_teams({f"team {run[0].label.job}" for run in runs}, name)
+        named = [run for run in runs if f"team {run[0].label.job}" in teams]
         if not named:
             known = list_some([repr(job) for job in dict.fromkeys(run[0].label.job for run in runs)])
             text = f"Jobs with checkpoints: {known}." if known else "No reachable machine has a checkpoint."

@@ -8,10 +8,11 @@ from pathlib import PurePath
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.jobs import SCRIPT_NAME_CHARS
 from frogzmq.fabric.config import as_range
 from frogzmq.fleet.commands import print_note
 from frogzmq.fleet.remote.launcher.contents import CommandLine
-from frogzmq.fleet.remote.launcher.listing import NAME_CHARS, launch_name
+from frogzmq.fleet.remote.launcher.listing import launch_name
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 from frogzmq.fleet.remote.launcher.start.preparation import launch_jobs
 from frogzmq.fleet.remote.launcher.sweeps import NUMBER
@@ -23,7 +24,7 @@ EXIT_BROKEN_PIPE = 141  # as if by SIGPIPE, because the job's outcome is unknown
 def launch(command: CommandLine, options: LaunchOptions) -> int:
     """Start the job, follow it unless it is detached, and return the command's exit code."""
     if options.name != launch_name(options.name):
-        raise ConfigError(f"--job: With --on, a name has at most {NAME_CHARS} printable ASCII characters.")
+        raise ConfigError(f"--job: With --on, use at most {SCRIPT_NAME_CHARS} printable ASCII characters.")
     if not math.isfinite(options.timeout_s):
         raise ConfigError("--timeout: With --on, give a finite number of seconds.")
     if options.rerun is not None and options.sweep is None:

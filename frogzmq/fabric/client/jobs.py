@@ -9,11 +9,13 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import queue
+import re
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from pathlib import PurePath
 from typing import Any, TypeVar
 
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
@@ -46,6 +48,8 @@ REPLY_GRACE_S = 8.0
 # note every few seconds. After this long without a note, the peer is assumed to be stuck.
 STANDBY_NOTE_TIMEOUT_S = 20.0
 QUERY_TIMEOUT_S = 5.0
+JOB_NAME_CHARS = 64
+SCRIPT_NAME_CHARS = 48  # leaves room for "team ", and for a launch's id or a digest of the arguments
 
 
 def resolve_rendezvous_endpoints(text: str) -> list[str]:
@@ -96,14 +100,14 @@ def resolve_host(host: str, timeout_s: float = DNS_TIMEOUT_S) -> list[str]:
 
 def validate_job_name(name: str) -> str:
     """Return ``name`` if it is a valid job name, or raise ``ConfigError``."""
-    if not 0 < len(name) <= 64 or not (name.isascii() and name.isprintable()):
+    if not 0 < len(name) <= JOB_NAME_CHARS or not (name.isascii() and name.isprintable()):
         raise ConfigError(f"{name!r} is not a valid job name. Use 1 to 64 printable ASCII characters.")
     return name
 
 
 def derive_job_name(kind: str, name: str) -> str:
     """Return a valid job name that is unique to ``name``, the name of a torchrun run or of a team."""
-    return _shorten_if_invalid(f"{kind} {name}", name)
+    return fit_name(name, prefix=f"{kind} ")
 
 
 def qualify_job_name(name: str) -> str:
@@ -114,17 +118,30 @@ def qualify_job_name(name: str) -> str:
     queued_job = environment().get(QUEUED_JOB_VARIABLE)
     if not queued_job or name == queued_job:
         return name
-    qualified = f"{queued_job}/{name}"
-    return _shorten_if_invalid(qualified, qualified)
+    return fit_name(f"{queued_job}/{name}")
 
 
-def _shorten_if_invalid(name: str, identity: str) -> str:
-    """Return ``name`` if it is a valid job name, and otherwise its start and a digest of ``identity``."""
-    try:
-        return validate_job_name(name)
-    except ConfigError:  # too long, or not printable ASCII
-        printable = "".join(char for char in name if char.isascii() and char.isprintable())
-        return f"{printable[:40]} {hashlib.sha256(identity.encode(errors='surrogatepass')).hexdigest()[:16]}"
+def fit_name(name: str, limit: int = JOB_NAME_CHARS, *, prefix: str = "") -> str:
+    """Return ``prefix + name`` in at most ``limit`` printable ASCII characters.
+
+    If that changes the name, a digest follows what is left of it, so that different names stay different.
+    """
+    printable = "".join(char for char in prefix + name if char.isascii() and char.isprintable())
+    if printable == prefix + name and len(printable) <= limit:
+        return printable
+    digest = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:16]
+    return f"{printable[: min(40, limit - len(digest) - 1)]} {digest}".lstrip()
+
+
+def matching_teams(teams: set[str], text: str) -> set[str]:
+    """Return those of the teams' full names that a user can mean by ``text``: a full name, job or script."""
+    if text in teams:
+        return {text}
+    script = PurePath(text).name
+    names = text, fit_name(text), script, fit_name(script, SCRIPT_NAME_CHARS)
+    wanted = {derive_job_name("team", name) for name in names}
+    # A default name can end with a digest of the script's arguments, or with the id of a job on workers.
+    return {team for team in teams if wanted & {team, re.sub(r"-[0-9a-f]{6}$", "", team)}}
 
 
 ReplyT = TypeVar("ReplyT")

@@ -170,7 +170,7 @@ def test_finding_a_job():
     rows = [
         status(FINISHED, id="abcd1" + "0" * 27, created_at=3.0),
         status(RUNNING, id="abcd2" + "0" * 27, created_at=2.0),
-        status(FAILED, id="f" * 32, created_at=4.0, name="caf_.py"),
+        status(FAILED, id="f" * 32, created_at=4.0, name="caf_.py", script="café.py"),
     ]
     jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: OFFLINE})
     for text, index in {"": 1, "src/train.py": 1, "train.py-abcd10": 0, "ABCD1": 0, "café.py": 2}.items():

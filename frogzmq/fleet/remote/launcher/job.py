@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from frogzmq.base.types import PeerId
@@ -274,6 +274,3 @@ class Job:
         """The status with the most progress."""
         statuses = self.last_seen.values()
         return max(statuses, key=lambda status: (status.step or 0, status.duration_s or 0), default=self.info)
-
-    def is_named(self, names: Collection[str]) -> bool:
-        return self.info.name in names

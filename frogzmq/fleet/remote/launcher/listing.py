@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import PurePath
@@ -11,20 +12,25 @@ from typing import NamedTuple
 
 from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.client.jobs import SCRIPT_NAME_CHARS, fit_name
 from frogzmq.fabric.wire.launch import JobState, JobStatus, Results, SweepLine, WorkerStatus
 from frogzmq.fleet.remote.launcher.attempts import combine
 from frogzmq.fleet.remote.launcher.job import Job, attempt_number
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
 from frogzmq.fleet.remote.names import job_names
 
-NAME_CHARS = 48
 MAX_LISTED = 10
 MIN_ID_PREFIX = 4  # a shorter text is more likely the name of another job
 
 
 def launch_name(text: str) -> str:
     """Return the name of a job that is named after ``text``, such as its script."""
-    return "".join(char if char.isascii() and char.isprintable() else "_" for char in text)[:NAME_CHARS]
+    return fit_name(text, SCRIPT_NAME_CHARS)
+
+
+def sweep_name(text: str) -> str:
+    """Return the name of a sweep that is named after ``text``. Its jobs' names add a line's number."""
+    return fit_name(text, SCRIPT_NAME_CHARS - 8)
 
 
 class Run(NamedTuple):
@@ -62,9 +68,6 @@ class Sweep:
     @property
     def is_active(self) -> bool:
         return any(job.is_active for job in self.jobs)
-
-    def is_named(self, names: Collection[str]) -> bool:
-        return self.place.name in names or launch_name(PurePath(self.info.script).name) in names
 
     def __str__(self) -> str:
         counts = Counter(job.label for job in self.lines.values())
@@ -156,10 +159,9 @@ def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = Fals
     Raises:
         ConfigError: With ``must_be_unique``, if several active ones match. Also if an id prefix is ambiguous.
     """
-    names = {launch_name(text), launch_name(PurePath(text).name)}
     choices = [*list_launches(jobs), *(job for job in jobs if job.info.sweep and text)]
     matches = [item for item in choices if item.full_name in job_names(text)]
-    matches = matches or [item for item in choices if not text or item.is_named(names)]
+    matches = matches or [item for item in choices if not text or _is_named(item, text)]
     candidates = [item for item in matches if item.is_active]
     candidates = [item for item in candidates if item.info.launcher == me] or candidates
     if not matches and len(text) >= MIN_ID_PREFIX:
@@ -171,6 +173,19 @@ def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = Fals
         listed = list_some([item.full_name for item in candidates])
         raise ConfigError(f"{text!r} matches several jobs: {listed}. Use one of these names instead.")
     return next(iter(candidates or matches), None)
+
+
+def _is_named(item: Job | Sweep, text: str) -> bool:
+    info, file = item.info, PurePath(text).name
+    is_its_script = file == PurePath(info.script).name
+    if isinstance(item, Sweep):
+        return is_its_script or item.place.name in (sweep_name(text), sweep_name(file))
+    if info.sweep:
+        lines = (name.rpartition(":") for name in (text, file))
+        return info.name in (f"{sweep_name(sweep)}:{number}" for sweep, _, number in lines)
+    # Up to release 0.13, different scripts could get the same name.
+    has_old_name = is_its_script and info.name == re.sub(r"[^ -~]", "_", file)[:SCRIPT_NAME_CHARS]
+    return has_old_name or info.name in (launch_name(text), launch_name(file))
 
 
 def refusals(answers: Mapping[Machine, WorkerStatus | Absence]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -12,13 +11,13 @@ from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.handles import PendingReply
-from frogzmq.fabric.client.jobs import derive_job_name
+from frogzmq.fabric.client.jobs import derive_job_name, fit_name, matching_teams
 from frogzmq.fabric.client.snapshot import PeerSnapshot
 from frogzmq.fabric.wire.messages.jobs import ParticipantState
 from frogzmq.fabric.wire.messages.stopping import MemberLeftNotice, StoppingMember
 from frogzmq.fabric.wire.reports import printable
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import Sweep
+from frogzmq.fleet.remote.launcher.listing import Sweep, launch_name
 
 RESEND_INTERVAL_S = 0.25
 DEPARTURE_GRACE_S = 1.0  # how long a member's departure notice may lag behind its job record
@@ -32,22 +31,15 @@ class TeamNotFound(ConfigError):
 
 def find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Sweep | None]) -> str:
     """Return the full job name of a team. A peer that has just started gets time to find the job."""
-    # `frogzmq run` shortens a name, and drops a script's directory.
-    names = [name, name[:64], Path(name).name]
-    team_names = [name, *(derive_job_name("team", variant) for variant in names)]
     while True:
         job = find_on_workers()
         if job is not None and job.is_active:
             raise TeamNotFound(f"Job {name!r} runs on workers.")
         snapshot = PeerSnapshot.parse(client.peek())
         teams = {job.name for job in snapshot.jobs if job.pids(ParticipantState.MEMBER)}
-        for team in team_names:
-            if team in teams:
-                return team
-        # By default, the name of a team under --team or torchrun ends with a digest of its arguments.
-        matches = [team for team in teams if re.fullmatch(rf"team {re.escape(names[2])}-[0-9a-f]{{6}}", team)]
+        matches = matching_teams(teams, name)
         if len(matches) == 1:
-            return matches[0]
+            return matches.pop()
         if not snapshot.discovery_left_s:
             break
         time.sleep(RESEND_INTERVAL_S)
@@ -55,6 +47,7 @@ def find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Swe
     others = {job.name for job in snapshot.jobs if job.pids(*active)}
     others |= {group.job for group in snapshot.groups}
     others -= {"", "none", *teams}
+    names = name, fit_name(name), launch_name(Path(name).name)
     if others & {*names, *(derive_job_name("torchrun", variant) for variant in names)}:
         raise TeamNotFound(
             f"Job {name!r} is not a Team, or has not created its Team yet. Only a Team can checkpoint and "

@@ -25,8 +25,6 @@ from frogzmq.fleet.remote.launcher.sweep_file import read_sweep
 from frogzmq.fleet.remote.names import quote_job
 from frogzmq.fleet.remote.worker.validation import check_spec
 
-SWEEP_NAME_CHARS = listing.NAME_CHARS - 8  # A job's name also has its line's number.
-
 
 class SweepPlan:
     """Reads the file, and raises ``ConfigError`` for anything that can be checked without the workers.
@@ -63,7 +61,7 @@ class SweepPlan:
         self._before: sweeps.Lines = {}  # the lines as they last ran, for --rerun
         self._replaced: dict[str, Job] = {}  # the earlier jobs of those lines that could still run
         self.id = secrets.token_hex(16)
-        self._name = (options.name or listing.launch_name(Path(self._file).name))[:SWEEP_NAME_CHARS]
+        self._name = listing.sweep_name(options.name or Path(self._file).name)
 
     @property
     def outputs(self) -> SweepOutputs:
