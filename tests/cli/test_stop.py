@@ -18,6 +18,11 @@ pytestmark = pytest.mark.integration
 JOB = "team train.py"
 
 
+@pytest.fixture(autouse=True)
+def _without_discovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("frogzmq.fabric.client.snapshot.DISCOVERY_S", 0.0)
+
+
 @pytest.fixture
 def peers(tmp_path: Path) -> Iterator[list[PeerProcess]]:
     with Fleet(tmp_path) as fleet:
@@ -63,6 +68,21 @@ def test_members_are_stopped_from_any_machine(peers, join, name: str, machine: i
     assert not requests
 
 
+def test_name_of_several_teams_stops_none(peers, join) -> None:
+    plain, other = join(peers[1]), join(peers[2], f"{JOB}-abc123")
+    requests = []
+    other.client.jobs.on_stop = plain.client.jobs.on_stop = requests.append
+    output = frogzmq(peers[0].runtime_dir, "stop", "train.py", code=2)
+    assert "matches several jobs: 'team train.py', 'team train.py-abc123'." in output
+    plain.client.peek()
+    assert not requests
+    with ThreadPoolExecutor() as pool:
+        pool.submit(leave_on_request, plain)
+        assert "Stopped team train.py. " in frogzmq(peers[0].runtime_dir, "stop", JOB)
+    other.client.peek()
+    assert not requests
+
+
 def test_member_that_fails_is_reported(peers, join) -> None:
     with ThreadPoolExecutor() as pool:
         pool.submit(leave_on_request, join(peers[1]), False, "The disk is full.")
@@ -91,8 +111,7 @@ def test_member_whose_peer_exits_is_not_reported_as_having_left(peers, join) -> 
     assert "may still be running" in output
 
 
-def test_unknown_job_and_job_without_a_team(peers, join, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("frogzmq.fabric.client.snapshot.DISCOVERY_S", 0.0)
+def test_unknown_job_and_job_without_a_team(peers, join) -> None:
     assert "No job is running" in frogzmq(peers[0].runtime_dir, "stop", "train.py", code=2)
     join(peers[1])
     join(peers[2], "ddp.py", member=False)

@@ -1,5 +1,6 @@
 """A name selects its own job, whatever its length and alphabet."""
 
+import shlex
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from frogzmq.cli.checkpoint.catalog import CheckpointCatalog
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.jobs import derive_job_name, fit_name, validate_job_name
 from frogzmq.fabric.wire.launch import JobState, SweepLine, WorkerStatus
+from frogzmq.fleet.remote.launcher import teams
 from frogzmq.fleet.remote.launcher.listing import find_job, launch_name, list_jobs, sweep_name
 
 RUNNING = JobState.RUNNING
@@ -109,6 +111,51 @@ def test_what_an_earlier_release_gave_one_name_is_found_by_its_script(stored, sc
     for script in scripts:
         assert find_job(jobs, script, A.peer).info.script == f"src/{script}"
     assert find_job(jobs[:1], scripts[1], A.peer) is None
+
+
+def snapshot_with(names, discovery_left_s=0.0):
+    jobs = [SimpleNamespace(name=name, pids=lambda *_: {1}) for name in names]
+    return SimpleNamespace(jobs=jobs, discovery_left_s=discovery_left_s)
+
+
+@pytest.fixture
+def find_team(monkeypatch):
+    """Return a function that looks for a team, while the peer returns one snapshot after the other."""
+    monkeypatch.setattr(teams.PeerSnapshot, "parse", lambda snapshot: snapshot)
+    monkeypatch.setattr(teams, "RESEND_INTERVAL_S", 0.0)
+
+    def find(name, *snapshots, jobs=()):
+        return teams.find_team(SimpleNamespace(peek=iter(snapshots).__next__), name, lambda: list(jobs))
+
+    return find
+
+
+@pytest.mark.parametrize("script", ["train.py", "学習.py", f"{LONG}.py"], ids=["short", "Japanese", "long"])
+@pytest.mark.parametrize(("num_jobs", "num_teams"), [(0, 2), (2, 0), (1, 1), (2, 2)])
+def test_stop_lists_all_that_run_under_a_name_so_that_each_can_be_pasted(
+    find_team, script, num_jobs, num_teams
+):
+    name = launch_name(script)
+    jobs = jobs_on_a_worker(*({"name": name, "launcher": owner.peer} for owner in (A, B)[:num_jobs]))
+    local = [f"team {name}", f"team {name}-abc123"][:num_teams]
+    snapshot = snapshot_with([*local, *(f"team {job.full_name}" for job in jobs), "team other.py"])
+    with pytest.raises(ConfigError, match="matches several jobs") as error:
+        find_team(script, snapshot, jobs=jobs)
+    listed = str(error.value).split("jobs: ")[1].split(". Use")[0].split(", ")
+    pasted = [teams.running_matches(*shlex.split(word), snapshot, jobs) for word in listed]
+    assert pasted == [[full_name] for full_name in [*(job.full_name for job in jobs), *local]]
+
+
+def test_a_new_peer_hears_of_all_teams_before_a_short_name_selects_one(find_team):
+    first = snapshot_with(["team train.py"], discovery_left_s=5.0)
+    assert find_team("team train.py", first) == "team train.py"
+    with pytest.raises(ConfigError, match="matches several jobs"):
+        find_team("train.py", first, snapshot_with(["team train.py", "team train.py-abc123"]))
+
+
+def test_a_job_that_has_ended_does_not_hide_a_team(find_team):
+    jobs = list_jobs({B: WorkerStatus(name="", jobs=[status(JobState.FINISHED)])})
+    assert find_team("train.py", snapshot_with(["team train.py-abc123"]), jobs=jobs) == "team train.py-abc123"
 
 
 def test_a_name_that_fits_is_not_changed():

@@ -211,10 +211,11 @@ def test_a_jobs_files_are_not_announced_but_their_digest_works(cluster, tmp_path
     assert (tmp_path / "copy/sample").read_text() == "private"
 
 
-def test_a_name_selects_this_machines_job_and_a_colleagues_job_needs_an_answer(cluster, gate):
+def test_a_shared_name_stops_no_job_and_a_colleagues_job_needs_an_answer(cluster, gate):
     laptop, bob, *_ = cluster.machines
     mine, theirs = detach(laptop, "train.py", gate), detach(bob, "train.py", gate, on="b")
-    assert f"Killing job {mine}." in run(laptop, "stop", "--force", "train.py", answer="")
+    assert f"several jobs: {theirs}, {mine}." in run(laptop, "stop", "--force", "train.py", answer="", code=2)
+    assert f"Killing job {mine}." in run(laptop, "stop", "--force", mine, answer="")
     text = run(laptop, "stop", "train.py", answer="", code=2)
     assert f"Job {theirs} belongs to bob, which launched it. Stop it? [y/N]" in text
     assert jobs(laptop)[theirs]["state"] in ("preparing", "running")

@@ -178,15 +178,12 @@ def test_finding_a_job():
     assert find_job(jobs, "f", A.peer) is None
     with pytest.raises(ConfigError, match="matches several jobs"):
         find_job(jobs, "abcd", A.peer)
-    jobs = list_jobs({A: WorkerStatus(name="", jobs=rows), B: BUSY})
-    with pytest.raises(ConfigError, match="train.py-abcd20, train.py-111111"):
-        find_job(jobs, "train.py", A.peer, must_be_unique=True)
 
 
 def test_among_running_jobs_this_machines_comes_first():
     rows = [status(RUNNING, id="2" * 32, created_at=2.0, launcher=B.peer), status(RUNNING)]
     jobs = list_jobs({C: WorkerStatus(name="", jobs=rows)})
-    assert find_job(jobs, "train.py", A.peer, must_be_unique=True).info == rows[1]
+    assert find_job(jobs, "train.py", A.peer).info == rows[1]
     assert find_job(jobs, "", A.peer).info == rows[1]
     assert find_job(jobs, "train.py", C.peer).info == rows[0]
 

@@ -67,7 +67,7 @@ def test_the_reports_and_the_history_combine_into_one_state(answers, remembered,
 def test_a_sweep_and_its_lines_are_found_by_their_names():
     jobs = list_jobs({B: worker(line(1, FINISHED), line(2, FAILED), line(2, RUNNING, attempt=2))})
     for name in ("", "rates.txt", "sweeps/rates.txt", "rates.txt-555555", "5555", "train.py"):
-        sweep = find_job(jobs, name, A.peer, must_be_unique=True)
+        sweep = find_job(jobs, name, A.peer)
         assert str(sweep) == "Sweep rates.txt-555555: 1 finished, 1 running."
     assert find_job(jobs, "rates.txt:2", A.peer).state is RUNNING
 

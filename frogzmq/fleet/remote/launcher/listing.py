@@ -17,7 +17,7 @@ from frogzmq.fabric.wire.launch import JobState, JobStatus, Results, SweepLine, 
 from frogzmq.fleet.remote.launcher.attempts import combine
 from frogzmq.fleet.remote.launcher.job import Job, attempt_number
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.fleet.remote.names import job_names
+from frogzmq.fleet.remote.names import job_names, quote_job
 
 MAX_LISTED = 10
 MIN_ID_PREFIX = 4  # a shorter text is more likely the name of another job
@@ -151,28 +151,35 @@ def list_launches(jobs: list[Job]) -> list[Job | Sweep]:
     return sorted(launches, key=lambda item: -item.info.created_at)
 
 
-def find_job(jobs: list[Job], text: str, me: str, *, must_be_unique: bool = False) -> Job | Sweep | None:
-    """Return the job or sweep that ``text`` names, or any if it is empty.
-
-    That is the newest active one, preferably of the machine with the peer id ``me``, or else the newest.
+def matching_jobs(jobs: list[Job], text: str) -> list[Job | Sweep]:
+    """Return the jobs and sweeps that ``text`` names, newest first, or all if it is empty.
 
     Raises:
-        ConfigError: With ``must_be_unique``, if several active ones match. Also if an id prefix is ambiguous.
+        ConfigError: If it is the start of several ids.
     """
     choices = [*list_launches(jobs), *(job for job in jobs if job.info.sweep and text)]
     matches = [item for item in choices if item.full_name in job_names(text)]
     matches = matches or [item for item in choices if not text or _is_named(item, text)]
-    candidates = [item for item in matches if item.is_active]
-    candidates = [item for item in candidates if item.info.launcher == me] or candidates
     if not matches and len(text) >= MIN_ID_PREFIX:
         attempts = [part for job in jobs for part in job.parts if part.id.startswith(text.lower())]
         matches = [item for item in choices if item.job_id.startswith(text.lower())] or [*attempts]
-        candidates = matches
-        must_be_unique = True
-    if must_be_unique and len(candidates) > 1:
-        listed = list_some([item.full_name for item in candidates])
+        require_one(text, [item.full_name for item in matches])
+    return matches
+
+
+def find_job(jobs: list[Job], text: str, me: str) -> Job | Sweep | None:
+    """Return the newest active match, preferably of the machine with the peer id ``me``, else the newest."""
+    matches = matching_jobs(jobs, text)
+    active = [item for item in matches if item.is_active]
+    own = [item for item in active if item.info.launcher == me]
+    return next(iter(own or active or matches), None)
+
+
+def require_one(text: str, full_names: list[str]) -> None:
+    """Raise ``ConfigError`` if ``text`` matches several jobs, and list them as arguments for a command."""
+    if len(full_names) > 1:
+        listed = list_some([quote_job(name) for name in full_names])
         raise ConfigError(f"{text!r} matches several jobs: {listed}. Use one of these names instead.")
-    return next(iter(candidates or matches), None)
 
 
 def _is_named(item: Job | Sweep, text: str) -> bool:

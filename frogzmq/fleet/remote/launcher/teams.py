@@ -17,7 +17,8 @@ from frogzmq.fabric.wire.messages.jobs import ParticipantState
 from frogzmq.fabric.wire.messages.stopping import MemberLeftNotice, StoppingMember
 from frogzmq.fabric.wire.reports import printable
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import Sweep, launch_name
+from frogzmq.fleet.remote.launcher.listing import launch_name, matching_jobs, require_one
+from frogzmq.fleet.remote.names import job_names
 
 RESEND_INTERVAL_S = 0.25
 DEPARTURE_GRACE_S = 1.0  # how long a member's departure notice may lag behind its job record
@@ -29,17 +30,30 @@ class TeamNotFound(ConfigError):
     """No running team has the name."""
 
 
-def find_team(client: Client, name: str, find_on_workers: Callable[[], Job | Sweep | None]) -> str:
-    """Return the full job name of a team. A peer that has just started gets time to find the job."""
+def running_matches(name: str, snapshot: PeerSnapshot, jobs: list[Job]) -> list[str]:
+    """Return the full names of the active jobs on workers, and of the other teams, that ``name`` fits."""
+    on_workers = [item.full_name for item in matching_jobs(jobs, name) if name and item.is_active]
+    teams = matching_teams(_running_teams(snapshot), name)
+    if on_workers:  # such a job and its team are one match
+        launched = {job.full_name for job in jobs}
+        teams = {team for team in teams if not launched & job_names(team)}
+    return [*on_workers, *sorted(teams)]
+
+
+def _running_teams(snapshot: PeerSnapshot) -> set[str]:
+    return {job.name for job in snapshot.jobs if job.pids(ParticipantState.MEMBER)}
+
+
+def find_team(client: Client, name: str, jobs_on_workers: Callable[[], list[Job]]) -> str:
+    """Return the full job name of a team. A peer that has just started gets time to find all that match."""
     while True:
-        job = find_on_workers()
-        if job is not None and job.is_active:
-            raise TeamNotFound(f"Job {name!r} runs on workers.")
         snapshot = PeerSnapshot.parse(client.peek())
-        teams = {job.name for job in snapshot.jobs if job.pids(ParticipantState.MEMBER)}
-        matches = matching_teams(teams, name)
-        if len(matches) == 1:
-            return matches.pop()
+        teams, matches = _running_teams(snapshot), running_matches(name, snapshot, jobs_on_workers())
+        require_one(name, matches)
+        if matches and matches[0] not in teams:
+            raise TeamNotFound(f"Job {name!r} runs on workers.")
+        if name in teams or (matches and not snapshot.discovery_left_s):
+            return matches[0]
         if not snapshot.discovery_left_s:
             break
         time.sleep(RESEND_INTERVAL_S)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.client import Client
+from frogzmq.fabric.client.peer_query import read_snapshot
 from frogzmq.fabric.wire.launch import JobState, Results
 from frogzmq.fleet.commands import EXIT_CHECK_FAILED, EXIT_ERROR
 from frogzmq.fleet.remote.launcher import listing
@@ -22,7 +23,7 @@ from frogzmq.fleet.remote.launcher.session.session import Session
 from frogzmq.fleet.remote.launcher.session.summary import fetch_command, summarize
 from frogzmq.fleet.remote.launcher.session.watch import Watch
 from frogzmq.fleet.remote.launcher.stopping import may_run_offline
-from frogzmq.fleet.remote.launcher.teams import TeamNotFound, TeamStopper, find_team
+from frogzmq.fleet.remote.launcher.teams import TeamNotFound, TeamStopper, find_team, running_matches
 from frogzmq.fleet.remote.names import join_names
 
 WORKER_SURVEY_S = 1.0  # Slower workers are awaited only if no team has the name.
@@ -39,39 +40,44 @@ def stop(
 ) -> int:
     """Stop the job that the user calls ``name``, and return the command's exit code.
 
-    A job on workers takes precedence over a team. If no peer is running, a temporary one is started.
+    If no peer is running, a temporary one is started.
 
     Args:
         confirm: Is called with a job on workers and this machine's peer id, and raises to cancel.
 
     Raises:
-        ConfigError: There is no such job, or this machine may not stop it.
+        ConfigError: No job or several running ones have the name, or this machine may not stop it.
         DeadlineExceeded: Some members of a team are still in the job after ``timeout_s``.
     """
     with open_cluster(directory, needed="all") as cluster:
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
         runs = cluster.history.runs()
-        find = partial(_find_on_workers, name, me, runs)
-        find_reported = partial(_find_on_workers, name, me, [])  # a team comes before the history
-        job = find_reported(survey.of_connected(WORKER_SURVEY_S, wait_for_links=False))
+        # In the history, only queued jobs count, as others can be stopped only where they run.
+        queued = [run for run in runs if run.info.keeper]
+        find = partial(_find_on_workers, name, me)
+        # Without the history, because a team comes before it.
+        job = find(survey.of_connected(WORKER_SURVEY_S, wait_for_links=False), [])
         if job is None or not job.is_active:
             try:
                 if force:
                     raise TeamNotFound("--force applies only to jobs that were started with --on.")
                 with closing(Client(directory)) as client:
-                    team = find_team(client, name, lambda: find_reported(survey.answers()))
+                    team = find_team(client, name, lambda: listing.list_jobs(survey.answers()))
                     return (
                         0 if TeamStopper(client, team, display.result).run(timeout_s) else EXIT_CHECK_FAILED
                     )
             except ConfigError as error:
                 answers = survey.of_connected()
-                job = find(answers)
+                job = find(answers, queued)
                 if not isinstance(error, TeamNotFound) and (job is None or not job.is_active):
                     raise
                 if job is None:
                     raise ConfigError(_explain_not_found(name, answers, error, force=force)) from None
-        job = find(survey.of_connected()) or job
+        answers = survey.of_connected()
+        job = find(answers, queued) or job
+        snapshot = read_snapshot(cluster.calls.directory)
+        listing.require_one(name, running_matches(name, snapshot, listing.list_jobs(answers, queued)))
         latest = listing.find_job(listing.list_jobs(survey.answers(), runs), name, me) or job
         require_reached = partial(
             listing.require_same_protocol, f"{latest.full_name} may still run.", listing.jobs_of(latest)
@@ -92,13 +98,9 @@ def stop(
 
 
 def _find_on_workers(
-    name: str, me: str, history: list[listing.Run], answers: Answers
+    name: str, me: str, answers: Answers, history: list[listing.Run]
 ) -> Job | listing.Sweep | None:
-    """Find a job. In the history, only queued jobs count, as others can be stopped only where they run."""
-    queued = [run for run in history if run.info.keeper]
-    return (
-        listing.find_job(listing.list_jobs(answers, queued), name, me, must_be_unique=True) if name else None
-    )
+    return listing.find_job(listing.list_jobs(answers, history), name, me) if name else None
 
 
 def _explain_not_found(name: str, answers: Answers, team_error: ConfigError, *, force: bool) -> str:
