@@ -6,9 +6,9 @@ from support.workers.launches import A, B, C, SupervisedJob
 from frogzmq.fabric.wire.launch import JobSpec, JobState, KnownJob
 from frogzmq.fabric.wire.runs import LoopState, TrainingReport
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause
-from frogzmq.fleet.remote.launcher.outcome import Ending
+from frogzmq.fleet.remote.launcher.outcome import Ending, sweep_exit_code
 from frogzmq.fleet.remote.launcher.session import supervisor
-from frogzmq.fleet.remote.launcher.session.summary import closing_warnings
+from frogzmq.fleet.remote.launcher.session.summary import closing_warnings, summarize
 from frogzmq.fleet.remote.worker import discovery
 
 RUNNING, FINISHED, FAILED = JobState.RUNNING, JobState.FINISHED, JobState.FAILED
@@ -83,12 +83,56 @@ def test_the_leader_may_take_any_time_to_save(job):
     assert job.result is None
 
 
-def test_an_unreachable_leader_causes_a_warning(job):
+def test_an_unreachable_leader_leaves_the_outcome_unknown(job):
     job.report(A, Absence(Cause.OFFLINE))
     job.report(B, FINISHED, exit_code=0, training=ended(A))
     job.wait(supervisor.ABSENCE_GRACE_S)
-    assert job.result == (Ending.FINISHED, 0)
+    assert job.result == (Ending.UNKNOWN, 2)
+    assert sweep_exit_code([job.result]) == 2
     assert "but cannot be reached. Files that only the leader writes" in closing_warnings(job.job)[0]
+    job.report(A, FINISHED, exit_code=0, training=ended(A))
+    assert job.result == (Ending.FINISHED, 0)
+
+
+def test_another_unreachable_member_does_not(job):
+    job.report(A, Absence(Cause.OFFLINE))
+    job.report(B, FINISHED, exit_code=0, training=ended(B))
+    job.wait(supervisor.ABSENCE_GRACE_S)
+    assert job.result == (Ending.FINISHED, 0)
+
+
+@pytest.mark.parametrize(
+    ("state", "step", "expected"),
+    [
+        (FAILED, 40, (Ending.FAILED, 3)),
+        (FAILED, 39, (Ending.FINISHED, 0)),
+        (JobState.STOPPED, 40, (Ending.STOPPED, 130)),
+        (Absence(Cause.OFFLINE), 0, (Ending.UNKNOWN, 2)),
+    ],
+    ids=["failed save", "earlier crash", "stopped", "lost"],
+)
+def test_after_a_break_any_member_of_the_last_step_may_have_led(job, state, step, expected):
+    job.report(A, state, exit_code=3, training=LEFT.model_copy(update={"step": step}))
+    job.report(B, FINISHED, exit_code=0, training=LEFT.model_copy(update={"step": 40}))
+    job.wait(supervisor.ABSENCE_TIMEOUT_S)
+    assert job.result == expected
+    assert bool(closing_warnings(job.job)) == bool(job.result.exit_code)
+
+
+@pytest.mark.parametrize("elastic", [True, False])
+def test_a_job_whose_team_was_stopped_has_not_finished(elastic):
+    job = SupervisedJob(elastic=elastic, workers=[A.peer, B.peer])
+    for machine in (A, B):
+        job.report(machine, FINISHED, exit_code=0, training=PAUSED)
+    assert (job.result, job.job.label) == ((Ending.STOPPED, 130), "stopped")
+    assert sweep_exit_code([job.result]) == 130
+    assert summarize("Job x", job.job, job.result.ending)[0].startswith("Job x was stopped")
+
+
+def test_a_team_that_went_on_without_a_stopped_member_has_finished(job):
+    job.report(A, FINISHED, exit_code=0, training=PAUSED)
+    job.report(B, FINISHED, exit_code=0, training=ended(B))
+    assert (job.result, job.job.label) == ((Ending.FINISHED, 0), "finished")
 
 
 @pytest.mark.parametrize("has_trained", [False, True])

@@ -349,16 +349,16 @@ class RelaunchSimulation(CommandWorld):
         reminders = " ".join(line for line in result.lines if "without the unfetched results" in line)
         assert not any(name in reminders for name in self._abandoned), "It keeps naming a deleted run."
         self._check_progress()
+        last_lines = " ".join(result.lines[-LAST_LINES:])
+        if LEADER_WARNING in last_lines:
+            self.seen["warning about the leader"] += 1
         if result.exit_code or not is_fetched:
             return
-        last_lines = " ".join(result.lines[-LAST_LINES:])
         path = self.root / MODEL
         rows = json.loads(path.read_text()) if path.exists() else None
         steps = [Step(*row) for row in rows or ()]
         is_right = [(step.data, step.rate) for step in steps] == [job.label] * STEPS
-        if LEADER_WARNING in last_lines:
-            self.seen["warning about the leader"] += 1
-        elif any(machines <= job.quitters for machines in job.trainers.values()):  # as with a `break`
+        if any(machines <= job.quitters for machines in job.trainers.values()):  # as with a `break`
             self.seen["loop that all members have left"] += 1
         else:
             assert len(steps) == STEPS, f"Exit code 0 came without a complete model: {rows}"

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from frogzmq.base.types import PeerId
+from frogzmq.fabric.client.launches import combine_reports
 from frogzmq.fabric.wire.launch import JobState, JobStatus, Results
 from frogzmq.fabric.wire.runs import LoopState
 from frogzmq.fleet.commands import EXIT_INTERRUPTED
@@ -229,9 +230,21 @@ class Job:
         return states
 
     @property
+    def was_paused(self) -> bool:
+        """Whether ``frogzmq stop`` has ended its team's last loop. The processes may still exit with 0."""
+        report = combine_reports(status.training for status in self.last_seen.values() if status.training)
+        return report is not None and report.state is LoopState.PAUSED
+
+    @property
     def label(self) -> str:
         """The state as the user sees it."""
-        return "unknown" if self.is_unknown else self.state.value
+        if self.is_unknown:
+            return "unknown"
+        return (
+            JobState.STOPPED.value
+            if self.state is JobState.FINISHED and self.was_paused
+            else self.state.value
+        )
 
     @property
     def reason(self) -> str:

@@ -11,8 +11,7 @@ from frogzmq.fleet.commands import EXIT_ERROR
 from frogzmq.fleet.remote.launcher.fetching import Fetch
 from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import list_sweeps, require_same_protocol, silent_machines
-from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.listing import list_sweeps, require_same_protocol
 from frogzmq.fleet.remote.launcher.missing_files import explain_failure, suggest_sync_output
 from frogzmq.fleet.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
 from frogzmq.fleet.remote.launcher.recording import Recorder
@@ -107,7 +106,7 @@ class Conclusion:
         else:
             code = outcomes[0].exit_code
         for job in jobs:
-            for text in summary.closing_warnings(job, self._silent(job)):
+            for text in summary.closing_warnings(job, session.silent(job)):
                 self._display.say(text)
         require_same_protocol("Some output or results may be missing.", jobs, self._incomplete.values())
         if code and self._was_followed:
@@ -139,7 +138,11 @@ class Conclusion:
         if not job.has_ended:
             return True
         if job.last_seen or job.state is JobState.FAILED:
-            self._display.say(*summary.summarize(f"Line {number}", job, outcome_of(job).ending))
+            self._display.say(
+                *summary.summarize(
+                    f"Line {number}", job, outcome_of(job, silent=self._session.silent(job)).ending
+                )
+            )
         results, other_files = (_directory_for(path, number) if path else None for path in self._destinations)
         is_wanted = results is not None or (self._was_followed and job.info.launcher == self._me)
         is_complete = self._fetch_results(job, results) if is_wanted else True
@@ -153,21 +156,13 @@ class Conclusion:
         """Return whether the results that are known to exist have been stored."""
         is_stranded = any(status.results is Results.UNFETCHED for status in job.remembered.values())
         if any(status.state.is_final for status in job.statuses.values()):
-            is_stored = Fetch(self._cluster, job, self._display).results(directory, self._silent(job))
+            is_stored = Fetch(self._cluster, job, self._display).results(directory, self._session.silent(job))
             return is_stored and not is_stranded
         peers = {*job.workers, *job.info.keepers}
         may_have_run = any(why.is_unreachable for machine, why in job.absent.items() if machine.peer in peers)
         if not (job.last_seen or may_have_run) and self._session.outcome(job).ending is not Ending.UNKNOWN:
             self._cluster.records.settle(job.job_id)  # it has never started
         return not is_stranded and not self._report_loss(job, directory)
-
-    def _silent(self, job: Job) -> list[Machine]:
-        """Return the machines that may have results, but cannot send them now."""
-        machines = [machine for machine, status in job.remembered.items() if status.results.must_be_kept]
-        if self._session.watch.launch is None:  # others may have joined while this command was not watching
-            unreachable = [machine for machine, why in silent_machines(job).items() if why.is_unreachable]
-            machines += [machine for machine in unreachable if machine not in job.known]
-        return machines
 
     def _report_loss(self, job: Job, directory: Path | None) -> bool:
         """Report a finished job whose results are neither in their directory nor on a worker."""

@@ -12,7 +12,8 @@ from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import list_sweeps
+from frogzmq.fleet.remote.launcher.listing import list_sweeps, silent_machines
+from frogzmq.fleet.remote.launcher.machines import Machine
 from frogzmq.fleet.remote.launcher.outcome import Ending, Outcome, outcome_of
 from frogzmq.fleet.remote.launcher.session import interrupts
 from frogzmq.fleet.remote.launcher.session.interrupts import Interrupts
@@ -59,7 +60,15 @@ class Session:
         return all(supervisor.is_done for supervisor in self.supervisors.values())
 
     def outcome(self, job: Job) -> Outcome:
-        return outcome_of(job, was_stop_requested=self.stopper is not None)
+        return outcome_of(job, was_stop_requested=self.stopper is not None, silent=self.silent(job))
+
+    def silent(self, job: Job) -> list[Machine]:
+        """Return the machines that may have results, but cannot send them now."""
+        machines = [machine for machine, status in job.remembered.items() if status.results.must_be_kept]
+        if self.watch.launch is None:  # others may have joined while this command was not watching
+            unreachable = [machine for machine, why in silent_machines(job).items() if why.is_unreachable]
+            machines += [machine for machine in unreachable if machine not in job.known]
+        return machines
 
     def polls(self, *, with_logs: bool = False) -> Iterator[list[Job]]:
         """Yield the jobs after each poll, until all have ended or have been out of reach for too long."""

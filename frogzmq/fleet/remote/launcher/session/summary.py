@@ -14,7 +14,7 @@ from frogzmq.fleet.commands import EXIT_INTERRUPTED
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep
 from frogzmq.fleet.remote.launcher.machines import Machine
-from frogzmq.fleet.remote.launcher.outcome import Ending
+from frogzmq.fleet.remote.launcher.outcome import Ending, possible_leaders
 from frogzmq.fleet.remote.launcher.placement import as_sentence
 from frogzmq.fleet.remote.launcher.sweeps import NUMBER
 from frogzmq.fleet.remote.names import join_names, quote, quote_job
@@ -112,11 +112,8 @@ def _leader_problem(job: Job, silent: Collection[Machine]) -> str:
         problem = "its script did not end well" if leaders & job.known.keys() else "cannot be reached"
         names = join_names(sorted(machine.name for machine in leaders)) or "Another machine"
         return f"{names} led the team when its training ended, but {problem}"
-    has_left_early = all(status.training and status.training.is_open for status in finished.values())
-    members = {machine for machine, status in job.last_seen.items() if status.training}
-    others = [machine.name for machine in {*members, *silent, *job.unended} - finished.keys()]
-    if has_left_early and others:
-        return f"No member has reached the end of its loop, and {join_names(sorted(others))} did not finish"
+    if others := sorted(machine.name for machine in possible_leaders(job, silent)):
+        return f"No member has reached the end of its loop, and {join_names(others)} did not finish"
     return ""
 
 
