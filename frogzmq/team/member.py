@@ -600,7 +600,8 @@ class TeamMember:
         if self._choice is not None:
             if has_ended:
                 self._choice.end_loop(self.position, is_leader=self.finishers[0].beat.id == self.id)
-            self._save(self._donor.snapshot())
+            if step or not self._start.imported:  # an imported initial state must stay
+                self._save(self._donor.snapshot())
         if has_ended:
             return True, "done"
         if checkpoint is None:

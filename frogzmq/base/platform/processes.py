@@ -77,6 +77,12 @@ def with_open_file(name: str) -> dict[Path, int]:
     return found
 
 
+def own_written_files() -> list[str]:
+    """Return the files that this process has open for writing. Only Linux tells them from the other ones."""
+    files = _query(os.getpid(), psutil.Process.open_files, list[Any]())
+    return [file.path for file in files if getattr(file, "mode", "") != "r"]
+
+
 def command_line_of(pid: int) -> list[str]:
     """Return the program and its arguments, or an empty list if they are unknown."""
     return _query(pid, psutil.Process.cmdline, [])

@@ -15,8 +15,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
+from frogzmq.base.platform.processes import own_written_files
 from frogzmq.base.text import list_some
 from frogzmq.fabric.client.recipes import file_digests
 from frogzmq.fabric.client.script import digest_words
@@ -70,7 +70,7 @@ class Digests:
 
     def of(self, name: str) -> list[str]:
         """Return the digests that a file can have in a recipe, with the one to record first."""
-        path = os.path.normpath(self.base / name)
+        path = os.path.realpath(self.base / name)
         if path not in self._known:
             self._known[path] = self._read(name, path)
         return self._known[path]
@@ -87,16 +87,12 @@ class Digests:
         """Return the files that differ from a recipe. A missing one rarely matters without another edit."""
         return [name for name, digest in recipe.items() if self.of(name) and digest not in self.of(name)]
 
-    def notice_write(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Remember, also for later runs, the file that an audit event ``open`` or ``os.rename`` writes."""
-        if event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            return
-        target = arguments[0] if event == "open" else arguments[1]
-        with suppress(OSError, TypeError):  # it may be a file descriptor
-            path = os.path.abspath(os.fsdecode(target))
-            if self._known.get(path) or path.endswith(CONFIGURATION_SUFFIXES):
-                self._known[path] = []
-                if marker := _marker_of(path):
+    def notice_write(self, path: str) -> None:
+        """Remember, also for later runs, that this one writes a file that could count."""
+        if self._known.get(path) or path.endswith(CONFIGURATION_SUFFIXES):
+            self._known[path] = []
+            if marker := _marker_of(path):
+                with suppress(OSError):
                     marker.parent.mkdir(parents=True, exist_ok=True)
                     marker.touch()
 
@@ -142,6 +138,9 @@ class ProjectFiles:
             if path.suffix in DATA_SUFFIXES and (path.parent in inputs or os.fsencode(path.name) in text)
         ]
         self._others = [*named, *configuration, *data[:MAX_DATA_FILES]]
+        self.recipe()  # reads the files now, before they can be edited
+        for path in own_written_files():  # such as a log, which the script has opened before its loop
+            self.digests.notice_write(path)
 
     def _imported(self) -> list[Path]:
         for name in sorted(sys.modules.copy().keys() - self._seen_modules):

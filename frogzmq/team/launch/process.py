@@ -9,6 +9,7 @@ import os
 import sys
 import time
 from collections import Counter
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,7 +19,13 @@ from frogzmq.base.platform import forks
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client import recipes
 from frogzmq.fabric.client.launches import LaunchInfo
-from frogzmq.fabric.client.project_files import ProjectFiles, find_root, is_installed
+from frogzmq.fabric.client.project_files import (
+    CONFIGURATION_SUFFIXES,
+    DATA_SUFFIXES,
+    ProjectFiles,
+    find_root,
+    is_installed,
+)
 from frogzmq.fabric.client.script import configuration_digests, digest_words
 from frogzmq.fabric.config import LAUNCH_VARIABLE, WORKER_JOB_VARIABLE, environment
 from frogzmq.fabric.runtime.schedulers import is_ray_worker
@@ -69,6 +76,7 @@ class ScriptProcess:
     Attributes:
         closed: The number of training runs that it has left, by the ID of their launch.
         stopped: The launches in which ``frogzmq stop`` has ended one of them.
+        has_resumed: Whether one of them has continued the unfinished run of its own command.
         ended: The loops whose runs count as finished once the script has ended well.
     """
 
@@ -77,6 +85,7 @@ class ScriptProcess:
         self._files: ProjectFiles | None = None
         self.closed: Counter[str] = Counter()
         self.stopped: set[str] = set()
+        self.has_resumed = False
         self.ended: list[EndedLoop] = []
 
     def command(self, launch: LaunchInfo) -> str:
@@ -124,8 +133,15 @@ def this_process() -> ScriptProcess:
 @cache
 def _watch_writes() -> None:
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in ("open", "os.rename") and _process._files is not None:
-            _process._files.digests.notice_write(event, arguments)
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            target = arguments[0]
+        elif event == "os.rename":
+            target = arguments[1]
+        else:
+            return
+        if _process._files is not None and str(target).endswith((*CONFIGURATION_SUFFIXES, *DATA_SUFFIXES)):
+            with suppress(OSError):
+                _process._files.digests.notice_write(os.path.realpath(target))
 
     sys.addaudithook(hook)
 

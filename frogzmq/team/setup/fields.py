@@ -28,12 +28,13 @@ from frogzmq.errors import ConfigError
 MAX_FIELDS = 200
 MAX_FIELD_CHARS = 256
 _MAX_DEPTH = 32
+_MAX_OPTION_DEPTH = 4
 _NO_CONFIG = "not given"
 _GROUP = "a group of settings"
 _CONFIG_OVERFLOW = "the rest of config"
 # Options that depend on the machine, or that only say what is logged and saved.
 _OPERATIONAL_OPTION = re.compile(
-    r"(^|_)(dirs?|path|name|id|token|devices?|gpus?|cpu|local_rank|port|host|workers|proc|memory|dataloader|ddp"
+    r"(^|_)(dirs?|path|name|id|token|devices?|gpus?|cpu|local_rank|world|port|host|workers|proc|memory|dataloader|ddp"
     r"|distributed|compile|checkpointing|[bt]?fp?(16|32)|dtype|optim|batch_size|accumulation|log|logging|save"
     r"|report|tqdm|hub|resume)(_|$)"
 )
@@ -178,14 +179,15 @@ def config_settings(config: Any) -> dict[str, str]:
 def portable_settings(values: Mapping[str, Any], prefix: str = "", depth: int = 0) -> dict[str, str]:
     """Return the fields for those of a framework's options that identify a run on any machine."""
     fields: dict[str, str] = {}
-    for key, value in values.items():
-        name = f"{prefix}{key}"
+    for key in values:
         if _OPERATIONAL_OPTION.search(str(key)):
             continue
-        if isinstance(value, Mapping) and depth < _MAX_DEPTH:
-            fields |= portable_settings(value, f"{name}.", depth + 1)
-            continue
-        with suppress(ConfigError):  # it is an object, such as a network
-            if not _VARYING_TEXT.search(text := value_text(value)):
-                fields[name] = text
-    return limit_fields(fields, f"the rest of {prefix}options")
+        with suppress(Exception):  # the value is an object of the script's, which need not have a text
+            value = values[key]
+            is_group = isinstance(value, Mapping | argparse.Namespace) or dataclasses.is_dataclass(value)
+            if is_group and depth < _MAX_OPTION_DEPTH:
+                fields |= portable_settings(_as_mapping(value) or {}, f"{prefix}{key}.", depth + 1)
+            elif _scalar_text(value) or (isinstance(value, Sequence) and len(value) <= MAX_FIELDS):
+                fields[f"{prefix}{key}"] = value_text(value)
+    portable = {name: text for name, text in fields.items() if not _VARYING_TEXT.search(text)}
+    return limit_fields(portable, f"the rest of {prefix}options")

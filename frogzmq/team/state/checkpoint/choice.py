@@ -68,6 +68,7 @@ class DirectoryChoice:
         self._request = request._replace(
             earlier_loops=loops,
             earlier_commands=process.earlier_commands(launch, loops),
+            has_resumed=process.has_resumed,
             changed_files=self._changed_files if can_compare_code(launch) else None,
         )
         self._lock: RunLock | None = None
@@ -116,6 +117,7 @@ class DirectoryChoice:
         run, request = self.decision.run, self._request
         if run is not None and has_command(run, request):
             self._commands += run.record.commands
+            self._process.has_resumed |= not is_finished(run)
         if self.decision.is_automatic:
             return [Log(f"Continuing the unfinished run of this command in {self._shown}.", routine=True)]
         is_expected = request.launch.choice is RunChoice.RESUME or request.resume is Resume.FRAMEWORK
@@ -172,14 +174,12 @@ class DirectoryChoice:
         text = f"The earlier run, at step {run.position.step}, is set aside in {path_for_user(path)}"
         if is_over:
             why = "it has finished" if is_finished(run) else "this launch starts over"
-            return Log(
-                f"{text}, because {why}. It is kept until another run ends or is replaced.", routine=True
-            )
-        why = "it has another command"
-        if has_command(run, self._request):
-            why = (
-                list_some(changed_settings(self._request.setup, setup_of(run)), LISTED_SETTINGS, "; ") or why
-            )
+            return Log(f"{text}, because {why}. The next such run replaces it.", routine=True)
+        why = "it is from another command or loop"
+        if has_command(run, self._request) and (
+            changes := changed_settings(self._request.setup, setup_of(run))
+        ):
+            why = list_some(changes, LISTED_SETTINGS, "; ")
         return Log(f"{text}, because {why}. It is unfinished, and its own command and settings continue it.")
 
     # --------------------------------------------------------------------------------------- saving

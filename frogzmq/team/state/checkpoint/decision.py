@@ -7,7 +7,7 @@ keeps the unfinished one. If only code or data have changed, it is refused.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from enum import Enum, auto
+from enum import Enum
 from typing import NamedTuple
 
 from frogzmq.fabric.client.launches import LaunchInfo
@@ -26,7 +26,7 @@ class Resume(Enum):
     UNFINISHED = "unfinished"  # as the default, but also if the code cannot be compared
     ALWAYS = "always"
     NEVER = "never"
-    FRAMEWORK = auto()  # as ALWAYS, but with the checkpoint's learning rate, as `resume_from_checkpoint` is
+    FRAMEWORK = "framework"  # as ALWAYS, but it keeps the learning rate, like `resume_from_checkpoint`
 
 
 class Request(NamedTuple):
@@ -37,6 +37,7 @@ class Request(NamedTuple):
         data: Describes the dataset and its order.
         earlier_loops: The number of loops that the script has ended in this directory.
         earlier_commands: The digests under which release 0.13 has recorded the command.
+        has_resumed: Whether an earlier loop of the script has continued a run of its own command.
         changed_files: Returns the files that differ from a recipe. None if the code cannot be compared.
     """
 
@@ -46,6 +47,7 @@ class Request(NamedTuple):
     data: str
     earlier_loops: int = 0
     earlier_commands: frozenset[str] = frozenset()
+    has_resumed: bool = False
     changed_files: Callable[[Mapping[str, str]], list[str]] | None = None
 
 
@@ -113,9 +115,11 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
         return Decision(replaced=same)
     is_asked_by_script = request.resume in (Resume.ALWAYS, Resume.FRAMEWORK)
     if choice is RunChoice.RESUME or is_asked_by_script:
-        # A script's second fold must not continue its first, unless the script itself asks for that.
-        of_this_loop = [run for run in runs if run.record.earlier_loops == request.earlier_loops]
-        latest = runs if is_asked_by_script else of_this_loop
+        latest = list(runs)
+        if choice is RunChoice.RESUME and request.has_resumed:  # the command's later folds have yet to begin
+            latest = []
+        elif not is_asked_by_script:  # its second fold must not continue its first
+            latest = [run for run in runs if run.record.earlier_loops == request.earlier_loops]
         return Decision(same or next(iter([*own, *latest]), None))
     if same is None or (same.position.data and not same.position.step):
         return Decision(replaced=same)
