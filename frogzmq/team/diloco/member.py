@@ -98,7 +98,8 @@ class DiLoCoMember:
             self.exchange.request_stop()
 
     def _is_complete(self, position: Position) -> bool:
-        return self.exchange.is_over(position, stopping=bool(self.member.stop_request))
+        member = getattr(self, "member", None)  # None while it is loading its checkpoint
+        return self.exchange.is_over(position, stopping=bool(member and member.stop_request))
 
     def _run(self) -> None:
         member = self.member

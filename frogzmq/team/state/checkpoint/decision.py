@@ -11,7 +11,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from frogzmq.fabric.client.launches import LaunchInfo
-from frogzmq.fabric.client.project_files import describe_edit
+from frogzmq.fabric.client.project_files import CODE_SUFFIXES, describe_edit
 from frogzmq.fabric.store.runs import StoredRun
 from frogzmq.fabric.wire.runs import Refusal, RunChoice
 from frogzmq.fabric.wire.team import Setup
@@ -107,7 +107,8 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
     alike = [run for run in runs if not changed_settings(request.setup, setup_of(run))]
     if restarted := [run for run in alike if is_from(run, launch)]:
         return Decision(restarted[0])
-    own = [run for run in runs if has_command(run, request) and not is_finished(run)]
+    of_this_command = [run for run in runs if has_command(run, request)]
+    own = [run for run in of_this_command if not is_finished(run)]
     same = next((run for run in own if run in alike), None)
     has_saved_it = same is not None and launch.includes(same.record.launch)
     choice = RunChoice.DEFAULT if has_saved_it else launch.choice  # an option applies only once
@@ -121,6 +122,9 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
         elif not is_asked_by_script:  # its second fold must not continue its first
             latest = [run for run in runs if run.record.earlier_loops == request.earlier_loops]
         return Decision(same or next(iter([*own, *latest]), None))
+    if same is None and own and own[0] is of_this_command[0] and _has_other_data(request, own[0]):
+        # Settings such as the number of steps can follow from the data.
+        return Decision(refusal=_find_refusal(request, own[0], shown))
     if same is None or (same.position.data and not same.position.step):
         return Decision(replaced=same)
     is_damaged = not same.position.data  # loading it reports that, unless another member has the state
@@ -129,6 +133,14 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
     if refusal := _find_refusal(request, same, shown):
         return Decision(refusal=refusal)
     return Decision(same, is_automatic=True)
+
+
+def _has_other_data(request: Request, run: StoredRun) -> bool:
+    """Return whether a run with steps had another number of samples, or other data files."""
+    changed = request.changed_files(run.record.recipe) if request.changed_files else []
+    has_other_files = any(not name.endswith(CODE_SUFFIXES) for name in changed)
+    has_other_length = run.position.data.partition(" ")[0] != request.data.partition(" ")[0]
+    return run.position.step > 0 and not _has_no_command(run) and (has_other_files or has_other_length)
 
 
 def _find_refusal(request: Request, run: StoredRun, shown: str) -> Refusal | None:
