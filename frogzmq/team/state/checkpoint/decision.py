@@ -110,7 +110,9 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
     of_this_command = [run for run in runs if has_command(run, request)]
     own = [run for run in of_this_command if not is_finished(run)]
     same = next((run for run in own if run in alike), None)
-    has_saved_it = same is not None and launch.includes(same.record.launch)
+    if same is None and own and own[0] is of_this_command[0] and _has_other_data(request, own[0]):
+        same = own[0]  # settings such as the number of steps can follow from the data
+    has_saved_it = same is not None and same in alike and launch.includes(same.record.launch)
     choice = RunChoice.DEFAULT if has_saved_it else launch.choice  # an option applies only once
     if choice is RunChoice.NEW or (choice is RunChoice.DEFAULT and request.resume is Resume.NEVER):
         return Decision(replaced=same)
@@ -122,9 +124,6 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
         elif not is_asked_by_script:  # its second fold must not continue its first
             latest = [run for run in runs if run.record.earlier_loops == request.earlier_loops]
         return Decision(same or next(iter([*own, *latest]), None))
-    if same is None and own and own[0] is of_this_command[0] and _has_other_data(request, own[0]):
-        # Settings such as the number of steps can follow from the data.
-        return Decision(refusal=_find_refusal(request, own[0], shown))
     if same is None or (same.position.data and not same.position.step):
         return Decision(replaced=same)
     is_damaged = not same.position.data  # loading it reports that, unless another member has the state
