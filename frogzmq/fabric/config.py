@@ -130,8 +130,7 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "none",
     ),
     "FROGZMQ_RESTARTED": (
-        "Workers set this to `1` when they start a job again after a pause or a crash. Teams then "
-        "resume from the checkpoints that this job has saved.",
+        "Workers set this to `1` when they start a job again after a pause or a crash.",
         "off",
     ),
     "FROGZMQ_LAUNCH": (

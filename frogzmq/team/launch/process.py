@@ -59,7 +59,7 @@ def command_line() -> list[str]:
 
 def _script() -> Path | None:
     file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
-    return Path(os.path.abspath(file)) if os.path.isfile(file) else None
+    return Path(os.path.realpath(file)) if os.path.isfile(file) else None
 
 
 def can_compare_code(launch: LaunchInfo) -> bool:
