@@ -73,6 +73,7 @@ class DirectoryChoice:
         )
         self._lock: RunLock | None = None
         self._is_settled = False
+        self._has_met_others = False
         self._commands = [request.setup.command]
         self._trainings = [launch.training_id]
         self.decision = Decision()
@@ -138,7 +139,7 @@ class DirectoryChoice:
         if launch.journal:  # the launcher prints both commands
             text = refusal.explain("pass --resume to `frogzmq run`", "pass --new")
         elif self._request.changed_files is None or launch.id:  # a notebook, or another launcher
-            text = refusal.explain('pass resume="always" beside checkpoint=', 'pass resume="never" once')
+            text = refusal.explain('pass the team option resume="always"', 'pass resume="never" once')
         else:
             program = ["-m", main.__spec__.name] if getattr(main, "__spec__", None) else sys.argv[:1]
             text = explain_refusal(refusal, ["run", "--nnodes", f"1:{TEAM_MEMBERS}", *program, *sys.argv[1:]])
@@ -148,6 +149,9 @@ class DirectoryChoice:
         """Set aside all runs but the one that the team trains at ``position``. Later calls do nothing."""
         if self._is_settled:
             return []
+        is_own_run = position.run_id == self._request.setup.run_id
+        if self.decision.refusal is not None and is_own_run and not self._has_met_others:
+            self._refuse(self.decision.refusal)  # the teammate that was using the directory has left
         self._is_settled = True
         chosen, replaced = self.decision.run, self.decision.replaced
         if chosen is not None and chosen.is_current_in(self._directory):
@@ -186,6 +190,7 @@ class DirectoryChoice:
     def add_members(self, setups: Iterable[Setup]) -> None:
         """Let the run continue under the command, and within the launch, of each of these members."""
         for setup in setups:
+            self._has_met_others = True
             self._commands = _with(self._commands, setup.command)
             self._trainings = _with(self._trainings, setup.training_id)
 
