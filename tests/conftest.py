@@ -7,6 +7,7 @@ import gc
 import os
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
@@ -63,6 +64,8 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("frogzmq" if config.getoption("--exhaustive") else "frogzmq-seeded")
     Fleet.shuffles_workers = config.getoption("--shuffle-workers")
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
+    if not hasattr(config, "workerinput"):
+        _use_own_cache(config)
     if not CAN_FORK:
         return
     if hasattr(config, "workerinput"):
@@ -74,6 +77,19 @@ def pytest_configure(config: pytest.Config) -> None:
     # In a parallel run the servers load during collection, so that no test's deadline includes their imports.
     lazy = config.getoption("--cold-start") or not config.getoption("numprocesses", None)
     config.stash[FORK_SERVERS] = stack.enter_context(forked.servers(lazy=lazy))
+
+
+def _use_own_cache(config: pytest.Config) -> None:
+    """Keep frogzmq's notes about written files out of the user's cache, but share that of other programs."""
+    if sys.platform == "win32":  # links need a privilege there
+        return
+    real = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    own = tempfile.TemporaryDirectory(prefix="frogzmq-cache-")
+    config.add_cleanup(own.cleanup)
+    for path in real.glob("*"):
+        if path.name != "frogzmq":
+            Path(own.name, path.name).symlink_to(path)
+    os.environ["XDG_CACHE_HOME"] = own.name
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -214,3 +230,5 @@ def own_script(monkeypatch: pytest.MonkeyPatch, empty_script: Path) -> None:
     """Make each test a new script for the teams in this process, with a project that is not the checkout."""
     monkeypatch.setattr(script_process, "_process", script_process.ScriptProcess(time.time()))
     monkeypatch.setattr(script_process, "_script", lambda: empty_script)
+    # An xdist worker has no script, so its arguments would be ignored like those of a notebook.
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(empty_script), raising=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -40,8 +41,9 @@ def scripted(no_peer, pytestconfig, monkeypatch) -> Iterator[ScriptedTeam]:
 
 
 @pytest.fixture
-def in_process(no_peer: None) -> Iterator[None]:
-    """Let the test's own thread be the only member of a team."""
+def in_process(no_peer: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Let the test's own thread be the only member of a team. See also ``new_script``."""
+    monkeypatch.setattr(sys, "argv", ["train.py"])
     network = MemoryNetwork()
     create_session = partial(MemorySession, network, "alone", next(network.pids), lambda: False)
     with use_context(TeamContext(TIMEOUTS, create_session=create_session)):

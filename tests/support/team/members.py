@@ -44,6 +44,7 @@ from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq import Team
 from frogzmq.team.context import TeamContext, use_context
+from frogzmq.team.launch.process import _finish_at_exit
 from frogzmq.team.protocol import agreement
 from frogzmq.team.protocol.timeouts import Timeouts
 
@@ -91,13 +92,15 @@ def main() -> None:
     global _pipe
     exit_code = [0]
     atexit.register(lambda: os._exit(*exit_code))  # Runs last, and skips 0.6 s of unloading torch.
+    atexit.register(_finish_at_exit)  # it was registered on import, and would be skipped too
     _pipe = Connection(int(sys.argv[1]))
-    module_name, path, num_others = _pipe.recv()
+    module_name, path, num_others, script = _pipe.recv()
     spec = importlib.util.spec_from_file_location(module_name, path)
     sys.modules[module_name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(sys.modules[module_name])
     name, args, keywords = _pipe.recv()
     sys.argv = ["train.py"]  # the default name of the job
+    sys.modules["__main__"].__file__ = script  # without one, a run resumes only on request
     signal.signal(signal.SIGINT, signal.default_int_handler)
     multiprocessing.set_start_method("fork", force=True)  # for DataLoader workers, as in a normal script
     torch.set_num_threads(1)
@@ -109,6 +112,7 @@ def main() -> None:
         traceback.print_exc()
         end = "error", f"{type(error).__name__}: {error}"
         exit_code[0] = 1
+        sys.last_value = error  # as for an uncaught exception
     _pipe.send_bytes(pickle.dumps(end))
 
 
@@ -165,6 +169,10 @@ class Members:
             "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}",
             "PYTHONUNBUFFERED": "1",
         }
+        script = self._logs / "script" / "train.py"
+        if not script.exists():
+            script.parent.mkdir()
+            script.touch()
         for call in map(partial, functions):
             test_end, member_end = multiprocessing.Pipe()
             log_path = self._logs / f"member{len(self.all)}.log"
@@ -173,7 +181,7 @@ class Members:
                 process = subprocess.Popen(
                     command, pass_fds=[member_end.fileno()], env=env, stdout=log, stderr=log
                 )
-            test_end.send((call.func.__module__, inspect.getfile(call.func), others))
+            test_end.send((call.func.__module__, inspect.getfile(call.func), others, os.fspath(script)))
             test_end.send((call.func.__name__, call.args, call.keywords))
             self.all.append(Member(process, test_end, log_path))
         return self.all[-len(functions) :]

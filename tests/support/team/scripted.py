@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import string
 import sys
 import threading
@@ -51,6 +52,7 @@ from support.team.turns import Turns
 
 from frogzmq import Team
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
+from frogzmq.fabric.config import LAUNCH_VARIABLE
 from frogzmq.team.context import TeamContext, use_context
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.evaluation import Evaluation
@@ -171,7 +173,8 @@ class ScriptedMember:
         try:
             for team in self.teams:  # as the exit of its process would
                 team.leave()
-            if self._error is None and not (self.was_killed or process.stopped):
+            has_launcher = LAUNCH_VARIABLE in os.environ
+            if self._error is None and not (self.was_killed or process.stopped or has_launcher):
                 process.finish_runs()
         finally:
             self.has_exited = True
