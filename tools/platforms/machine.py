@@ -31,11 +31,16 @@ class Command:
         self.lines: list[str] = []
         self.records: list[Record] = []
         self.exit_code: int | None = None
+        self.expected_code = 0
         self._changed = changed
         reader, writer = os.pipe()
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer, **options)
         threading.Thread(target=self._mark_exit, args=[process, writer], daemon=True).start()
         threading.Thread(target=self._follow, args=[reader, log], daemon=True).start()
+
+    @property
+    def has_failed(self) -> bool:
+        return self.exit_code not in (None, self.expected_code)
 
     @staticmethod
     def _mark_exit(process: subprocess.Popen[bytes], writer: int) -> None:
@@ -138,11 +143,11 @@ def wait_until(
 
     def is_hopeless() -> bool:
         codes = [command.exit_code for command in commands]
-        return any(codes) or None not in codes
+        return any(command.has_failed for command in commands) or None not in codes
 
     with changed:
         in_time = changed.wait_for(lambda: condition() or is_hopeless(), TIMEOUT_S)
-        failed = [command for command in commands if command.exit_code]
+        failed = [command for command in commands if command.has_failed]
         if not failed and (result := condition()):
             return result
         if failed:

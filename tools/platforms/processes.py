@@ -12,6 +12,7 @@ from frogzmq.workbench.lab.sandbox import sandboxed
 
 # These would lead to the user's own peer or job, or to the modules of another Python.
 _IGNORED_VARIABLES = ("FROGZMQ_", "TORCHELASTIC_", "PYTHON", "VIRTUAL_ENV", "WINE", "DISPLAY")
+EXIT_STOPPED = 130  # of a launcher whose team `frogzmq stop` has ended
 Word = str | Path
 
 

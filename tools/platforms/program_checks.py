@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import numpy as np
-from processes import JobError, clean_environment, run
+from processes import EXIT_STOPPED, JobError, clean_environment, run
 from program_projects import EVALUATION_INTERVAL, OUTPUT, PROGRAMS, STEPS, Program, write_project
 from safetensors.numpy import load_file
 
@@ -98,6 +98,16 @@ def wait_for_step(step: int, *starts: Start) -> None:
 
 def wait_for_success(*starts: Start) -> None:
     wait_until("the end", lambda: all(start.process.poll() == 0 for start in starts), starts)
+
+
+def wait_for_stop(*starts: Start) -> None:
+    for start in starts:
+        try:
+            code = start.process.wait(WAIT_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            raise start.error(f"Waited {WAIT_TIMEOUT_S:g} s for the stop.") from None
+        if code != EXIT_STOPPED:
+            raise start.error(f"It exited with code {code} after a stop, and not with {EXIT_STOPPED}.")
 
 
 def with_teammate(first_step: int, end_step: int) -> dict[int, str]:
@@ -188,7 +198,7 @@ class Experiment:
         wait_for_step(STOP_STEP, first, second)
         name = self._program.command.split()[0]
         run([self._bin / "frogzmq", "stop", name], WAIT_TIMEOUT_S, variables=self._variables)
-        wait_for_success(first, second)
+        wait_for_stop(first, second)
         self._stopped_at = step = max(first.events("step_end"))
         if step >= KILL_STEP:
             raise first.error(f"It was asked to stop at step {STOP_STEP}, but continued to step {step}.")

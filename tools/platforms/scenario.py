@@ -10,7 +10,7 @@ from typing import Any
 
 from environments import Environment
 from machine import Command, Machine, Record, wait_until
-from processes import JobError
+from processes import EXIT_STOPPED, JobError
 from remote_project import RemoteProject
 
 FIRST_PORT = 29701
@@ -66,7 +66,10 @@ class Scenario:
 
     def _finish(self, *commands: Command) -> None:
         for command in commands:
-            self._wait(f"{command.name} to finish", lambda command=command: command.exit_code == 0)
+            self._wait(
+                f"{command.name} to finish",
+                lambda command=command: command.exit_code == command.expected_code,
+            )
 
     def _record(self, command: Command, kind: str, **values: object) -> Record:
         """Wait for a command's first record of this kind that has these values."""
@@ -125,6 +128,8 @@ class Scenario:
             last = self._train(members[index], members=2, since=last["step"])
             if last["run"] != first["run"]:
                 raise JobError(f"After the restart of {machine.name}, the Team began a new training run.")
+        for member in members:
+            member.expected_code = EXIT_STOPPED
         self._finish(self.machines[1].start("stop", "team"), *members)
         self._compare(members, "team")
         self._found("Team: each machine was killed and rejoined. The final parameters are bitwise identical.")
