@@ -1,10 +1,12 @@
 """Whose exit code decides an elastic job, and who is stopped after its end."""
 
+import sys
+
 import pytest
 from support.workers.launches import A, B, C, SupervisedJob
 
 from frogzmq.fabric.wire.launch import JobSpec, JobState, KnownJob
-from frogzmq.fabric.wire.runs import LoopState, TrainingReport
+from frogzmq.fabric.wire.runs import LoopState, Refusal, TrainingReport
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause
 from frogzmq.fleet.remote.launcher.outcome import Ending, sweep_exit_code
 from frogzmq.fleet.remote.launcher.session import supervisor
@@ -135,12 +137,15 @@ def test_a_team_that_went_on_without_a_stopped_member_has_finished(job):
     assert (job.result, job.job.label) == ((Ending.FINISHED, 0), "finished")
 
 
-@pytest.mark.parametrize("has_trained", [False, True])
-def test_a_launch_that_trains_no_step_warns_even_without_a_known_change(job, has_trained):
-    report = ended(A).model_copy(update={"step": 40, "has_trained": has_trained})
+def test_a_refusal_is_explained_with_both_commands(job, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["frogzmq", "run", "--on", "all", "train.py"])
+    report = TRAINING.model_copy(update={"refusal": Refusal(reason="train.py has changed.")})
     for machine in (A, B):
-        job.report(machine, FINISHED, exit_code=0, training=report)
-    assert ("No step was trained" in "".join(closing_warnings(job.job))) != has_trained
+        job.report(machine, FAILED, exit_code=1, training=report)
+    [warning] = closing_warnings(job.job)
+    assert "train.py has changed." in warning
+    assert "frogzmq run --resume --on all train.py" in warning
+    assert "frogzmq run --new --on all train.py" in warning
 
 
 def test_a_member_that_leaves_its_loop_does_not_end_the_job_for_the_others(job):

@@ -42,7 +42,9 @@ class Project:
         """Launch a job into each directory, and store its results. Return the launch's warnings."""
         command = CommandLine(script, ["--config=./named.json", *arguments], shares=["images"])
         here = LocalContext(self.root, {}, self.store, self.records.result_directories())
-        contents = check_contents(command, here, print, SweepOutputs(outputs, outputs))
+        contents = check_contents(
+            command, here, print, SweepOutputs(outputs, dict.fromkeys(outputs, command.arguments))
+        )
         with ExitStack() as holds:
             recipe = describe_inputs(contents, add_contents(self.store, contents, holds, print), "rates.txt")
         drafts = {output: draft_spec(command, contents, LaunchOptions("all")) for output in outputs}
@@ -112,7 +114,7 @@ def test_an_edit_is_noticed_among_more_files_than_a_recipe_lists():
     assert differences(bounded(entries), bounded(entries | {"499.py": "1"})) == ["other files"]
 
 
-def test_a_team_warns_by_itself(project):
+def test_a_team_compares_its_code_by_itself(project):
     project.run()
     project.edit("train.py")
     assert project.run(has_team=True) == []

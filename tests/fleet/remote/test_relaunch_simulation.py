@@ -1,17 +1,14 @@
 """Whatever the user does and whatever happens meanwhile, exit code 0 means the model that was launched."""
 
-import json
 from collections import Counter
 
 import pytest
 from support.workers.relaunch_simulation import RelaunchSimulation
 
 from frogzmq.base.platform.files import remove_tree
-from frogzmq.fabric.store.checkpoints import CheckpointFiles
-from frogzmq.fleet.remote.launcher import merging
+from frogzmq.fabric.client.project_files import Digests
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.records import Records
-from frogzmq.team.launch.training import Training
 from frogzmq.team.protocol.setups import SetupRegistry
 
 SITUATIONS = [
@@ -25,10 +22,12 @@ SITUATIONS = [
     "failed save of the leader",
     "resumed launch",
     "right model",
-    "warning about a change",
+    "refusal",
 ]
 RARE_SITUATIONS = [
-    "Restoring the run",
+    "Restored the run",
+    "refusal by the launcher",
+    "change that --resume has accepted",
     "was deleted, so",
     "restart from the job's own checkpoint",
     "warning about the leader",
@@ -77,39 +76,8 @@ def test_the_invariants_hold_in_2000_sequences(tmp_path, first_seed):
     assert [situation for situation in SITUATIONS + RARE_SITUATIONS if not seen[situation]] == []
 
 
-def store_the_record_in_a_separate_file(monkeypatch):
-    """Label a directory when a run begins, and keep the shipped checkpoint until a machine has saved one."""
-    begin, save, read = Training.begin, CheckpointFiles.save, CheckpointFiles._read_manifests
-    merge_checkpoint = merging._merge_checkpoint
-
-    def begin_with_label(training, position):
-        position = begin(training, position)
-        (training._checkpoint / "label").write_text(training.record_at(position).model_dump_json())
-        return position
-
-    def save_without_label(files, *arguments):
-        (files.directory / "label").write_text("")
-        save(files, *arguments)
-
-    def read_with_label(files, *arguments):
-        manifests, path = read(files, *arguments), files.directory / "label"
-        if label := path.exists() and path.read_text():
-            for name, text in manifests.items():
-                manifest = json.loads(text)
-                manifest["position"]["record"] = json.loads(label)
-                manifests[name] = json.dumps(manifest).encode()
-        return manifests
-
-    def merge_saved_checkpoints(merge, directory, ranked, *arguments):
-        holders = [
-            version for version in ranked if directory in merging.checkpoint_directories(version.files)
-        ]
-        merge_checkpoint(merge, directory, holders, *arguments)
-
-    monkeypatch.setattr(Training, "begin", begin_with_label)
-    monkeypatch.setattr(CheckpointFiles, "save", save_without_label)
-    monkeypatch.setattr(CheckpointFiles, "_read_manifests", read_with_label)
-    monkeypatch.setattr(merging, "_merge_checkpoint", merge_saved_checkpoints)
+def ignore_edits(monkeypatch):
+    monkeypatch.setattr(Digests, "changed", lambda *_: [])
 
 
 def let_any_machine_finish_the_job(monkeypatch):
@@ -129,7 +97,7 @@ def compare_initial_weights_within_a_launch(monkeypatch):
 @pytest.mark.parametrize(
     ("break_rule", "error"),
     [
-        (store_the_record_in_a_separate_file, "came with another model"),
+        (ignore_edits, "came with another model"),
         (let_any_machine_finish_the_job, "came without a complete model"),
         (fetch_into_deleted_directories, "has come back"),
         (compare_initial_weights_within_a_launch, "refuse each other"),

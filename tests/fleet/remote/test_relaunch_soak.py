@@ -2,7 +2,7 @@
 
 ``Lab`` checks two rules after every command that follows a job to its end:
 
-- With exit code 0, ``out`` has the model that was launched, or one of the last lines is a warning.
+- With exit code 0, ``out`` has the model that was launched, unless ``--resume`` has accepted a change.
 - A run does not begin again over unfinished progress without a message.
 """
 
@@ -42,8 +42,6 @@ pytestmark = [
 
 OUT = Path("out")
 RUN = ("run", "--on", "all", "--output", "out", "--env", "OMP_NUM_THREADS=1")
-LAST_LINES = 3
-WARNINGS = ("although the following has changed", "led the team when its training ended")
 MESSAGES_ABOUT_LOST_PROGRESS = (NEW_RUN, "out was deleted")
 
 
@@ -66,6 +64,7 @@ class Lab:
         self._label = ""  # what the latest launch has asked for
         self._command = None  # the attached one
         self._job = ""  # the full name of a detached one
+        self._is_resumed = False  # whether that launch has --resume
         self._unfinished_step = 0  # that the run had reached when it was last interrupted
         self._checked_steps = 0  # the number of the probe's steps that precede that interruption
         for name in self.workers:
@@ -88,6 +87,7 @@ class Lab:
     def launch(self, *options, **settings):
         """Start a job that does not finish before ``finish`` is called."""
         self._label = Path("data.txt").read_text() + self._variant
+        self._is_resumed = "--resume" in options
         self.probe.take_steps()
         self.probe.set(held_label=self._label, **settings)
         self._checked_steps, self.text, self._job = 0, "", ""
@@ -114,7 +114,7 @@ class Lab:
         self._check_progress()
         model = read_model(OUT)
         if code == 0:
-            assert model == {self._label: STEPS} or self.has_warned, f"{model}\n{self.text}"
+            assert model == {self._label: STEPS} or self._is_resumed, f"{model}\n{self.text}"
             self._unfinished_step = 0
         return model
 
@@ -177,10 +177,6 @@ class Lab:
     def last_step(self):
         return max(step.number for step in self.probe.steps())
 
-    @property
-    def has_warned(self):
-        return any(text in line for line in self.text.splitlines()[-LAST_LINES:] for text in WARNINGS)
-
     def _check_progress(self, more_text=""):
         """Check that the steps since the previous call have not begun the run again without a message."""
         steps = [step.number for step in self.probe.steps()[self._checked_steps :]]
@@ -210,19 +206,13 @@ def open_lab(tmp_path, tmp_path_factory, monkeypatch):
         yield open_lab
 
 
-def test_edited_data_after_a_finished_run_gets_a_warning_and_then_a_new_run(open_lab):
+def test_edited_data_after_a_finished_run_begins_a_new_one(open_lab):
     lab = open_lab(TEAM)
     lab.train()
     assert lab.finish() == {"a1": STEPS}
-    assert not lab.has_warned
     lab.edit_data("b")
-    lab.launch()
-    assert lab.finish() == {"a1": STEPS}
-    assert "data.txt" in lab.text.splitlines()[-1]
-    assert "No step was trained" in lab.text.splitlines()[-1]
-    lab.train("--new", "--detach")
+    lab.train("--detach")
     assert lab.finish() == {"b1": STEPS}
-    assert not lab.has_warned
 
 
 def test_a_deleted_output_stays_deleted_although_a_stopped_job_has_results(open_lab):
@@ -236,7 +226,6 @@ def test_a_deleted_output_stays_deleted_although_a_stopped_job_has_results(open_
     lab.edit_data("b")
     lab.train()
     assert lab.finish() == {"b1": STEPS}
-    assert not lab.has_warned
 
 
 def test_a_leader_that_cannot_save_fails_the_job_and_a_queued_repeat_saves_the_model(open_lab):
@@ -246,7 +235,6 @@ def test_a_leader_that_cannot_save_fails_the_job_and_a_queued_repeat_saves_the_m
     lab.launch("--queue", "--nnodes", "2")
     assert lab.finish() == {"a1": STEPS}
     assert lab.first_step is None
-    assert not lab.has_warned
 
 
 def test_two_processes_on_a_worker_keep_a_new_run_through_a_pause(open_lab):
@@ -259,7 +247,6 @@ def test_two_processes_on_a_worker_keep_a_new_run_through_a_pause(open_lab):
     lab.resume("a")
     lab.wait_for_members(4)
     assert lab.finish() == {"a2": STEPS}
-    assert not lab.has_warned
 
 
 def test_a_worker_that_starts_late_or_is_killed_does_not_bring_back_the_earlier_run(open_lab):
@@ -276,7 +263,6 @@ def test_a_worker_that_starts_late_or_is_killed_does_not_bring_back_the_earlier_
     lab.start_worker("a")
     lab.wait_for_members(3)
     assert lab.finish() == {"b1": STEPS}
-    assert not lab.has_warned
 
 
 def test_a_team_with_a_follower_is_stopped_and_resumed_on_other_data(open_lab):
@@ -285,10 +271,14 @@ def test_a_team_with_a_follower_is_stopped_and_resumed_on_other_data(open_lab):
     lab.wait_for_follower("c")
     step = lab.stop()
     lab.edit_data("b")
-    lab.train(slow_machine="c")
+    lab.launch()
+    lab.fetch(1)
+    assert lab.first_step is None
+    assert f"data.txt has changed since step {step}" in lab.text
+    assert "frogzmq run --resume --on all" in lab.text
+    lab.train("--resume", slow_machine="c")
     lab.wait_for_follower("c")
     assert lab.finish(slow_machine="c") == {"a1": step, "b1": STEPS - step}
-    assert "Its earlier steps were trained without that change" in lab.text.splitlines()[-1]
 
 
 def test_a_program_that_crashes_in_its_first_step_does_not_get_the_earlier_model(open_lab):
@@ -300,7 +290,6 @@ def test_a_program_that_crashes_in_its_first_step_does_not_get_the_earlier_model
     lab.fetch(1)
     lab.train()
     assert lab.finish() == {"a2": STEPS}
-    assert not lab.has_warned
 
 
 def test_a_program_gets_its_stopped_run_back_when_an_edit_of_the_arguments_is_undone(open_lab):
@@ -310,12 +299,11 @@ def test_a_program_gets_its_stopped_run_back_when_an_edit_of_the_arguments_is_un
     lab.edit_arguments("2")
     lab.train()
     lab.stop()
-    assert "--resume" in lab.text
+    assert "its own command and settings continue it" in lab.text
     lab.edit_arguments("1")
     lab.train("--queue", "--nnodes", "2", "--detach")
     assert lab.finish() == {"a1": STEPS}
     assert lab.first_step == step + 1
-    assert not lab.has_warned
 
 
 def test_a_program_whose_save_raised_is_not_trained_again_until_it_has_ended_well(open_lab):
@@ -328,7 +316,6 @@ def test_a_program_whose_save_raised_is_not_trained_again_until_it_has_ended_wel
     lab.edit_data("b")
     lab.train()
     assert lab.finish() == {"b1": STEPS}
-    assert not lab.has_warned
 
 
 def test_a_prepared_trainer_survives_a_pause_of_all_workers_and_continues_with_resume(open_lab):
@@ -341,4 +328,3 @@ def test_a_prepared_trainer_survives_a_pause_of_all_workers_and_continues_with_r
     lab.train("--resume", "--detach")
     assert lab.finish() == {"a1": STEPS}
     assert lab.first_step == step + 1
-    assert not lab.has_warned

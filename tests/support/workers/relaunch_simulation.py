@@ -15,6 +15,7 @@ from support.workers.command_world import CommandWorld
 from support.workers.relaunched_members import MODEL, SAVE_INTERVAL, STEPS, FrontEnd, Member, Step
 from support.workers.sweep_simulation import TIMEOUTS
 
+from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.job_metrics import FILE_NAME
 from frogzmq.fabric.wire.launch import JobMetrics
 from frogzmq.fabric.wire.runs import RunChoice
@@ -26,11 +27,11 @@ from frogzmq.integrations.programs.hooks import Hooks
 from frogzmq.team.protocol.setups import SetupRegistry
 
 LAST_LINES = 2
-CHANGE_WARNING = "although the following has changed"
+REFUSAL = "data.txt has changed since step"
 LEADER_WARNING = "Files that only the leader writes"
 LOSS_MESSAGES = (
-    "Starting a new run",
-    "Restoring the run",
+    "is set aside in",
+    "Restored the run",
     "lacks the results of the previous job",
     "Using the checkpoint",
     "starts without the",
@@ -90,11 +91,15 @@ class RelaunchSimulation(CommandWorld):
     def note(self, text):
         self.trace.append(f"{self.clock.now:7.2f} {text}")
 
+    def __enter__(self):
+        super().__enter__()
+        (self.root / "train.py").write_text("import frogzmq\nfrogzmq.Team\nopen('data.txt')\n")
+        (self.root / "data.txt").write_text("0")
+        return self
+
     def play(self):
         with self:
             try:
-                (self.root / "train.py").write_text("import frogzmq\nfrogzmq.Team\n")
-                (self.root / "data.txt").write_text("0")
                 actions = [self._edit, self._delete, self._fetch, self._stop]
                 self._launch()
                 for _ in range(self.random.randint(2, 4)):
@@ -109,10 +114,14 @@ class RelaunchSimulation(CommandWorld):
     # --------------------------------------------------------------------------------------- the user
     def _edit(self):
         if self.random.random() < 0.4:
-            self._data = 1 - self._data
-            (self.root / "data.txt").write_text(str(self._data))
+            self.edit(1 - self._data, self._rate)
         else:
-            self._rate = 1 - self._rate
+            self.edit(self._data, 1 - self._rate)
+
+    def edit(self, data, rate):
+        """Set the content of the data file, and the script's argument."""
+        self._data, self._rate = data, rate
+        (self.root / "data.txt").write_text(str(data))
         self.note(f"the data is {self._data}, and the rate {self._rate}")
         self.seen["edit"] += 1
 
@@ -127,27 +136,31 @@ class RelaunchSimulation(CommandWorld):
         random = self.random
         [choice] = random.choices(list(RunChoice), [6, 1, 1])
         [bug] = random.choices(list(Bug), [12, 2, 1, 1])
-        number = len(self.jobs)
-        oldest_job = number if choice is RunChoice.NEW else self._deleted_before
-        job = Launched(number, (self._data, self._rate), choice, bug, oldest_job, name=f"job{number}")
-        options = LaunchOptions("all", job.name, nproc=1, choice=choice, detach=random.random() < 0.3)
-        if self.front_end is FrontEnd.PROGRAM:
-            options = options._replace(hooks=Hooks("team"))
+        options = {"detach": random.random() < 0.3}
         if random.random() < 0.35:
             nnodes, retries = random.choice([(None, 0), ("1:3", 0), (None, 2), ("2", 2)])
-            options = options._replace(queue=True, nnodes=nnodes, retries=retries)
-        self.note(
-            f"launch {job}, with {options.detach=} {options.queue=} {options.nnodes=} {options.retries=}"
-        )
-        self.seen[f"{'queued' if options.queue else 'direct'} launch with {choice}"] += 1
-        self.jobs.append(job)
+            options |= {"queue": True, "nnodes": nnodes, "retries": retries}
         for _ in range(random.choice([0, 0, 1, 1, 2])):
             self.later(random.uniform(1, STEPS + 8), self._have_accident)
         if random.random() < 0.3:
             self.interrupt_at = self.clock.now + random.uniform(1, STEPS + 4)
+        self.launch(choice, bug, **options)
+        self.wait(random.choice([0, 4, 30]))
+
+    def launch(self, choice=RunChoice.DEFAULT, bug=Bug.NONE, **fields):
+        """Run ``frogzmq run`` with these fields of ``LaunchOptions``. Check its result, and return it."""
+        number = len(self.jobs)
+        oldest_job = number if choice is RunChoice.NEW else self._deleted_before
+        job = Launched(number, (self._data, self._rate), choice, bug, oldest_job, name=f"job{number}")
+        options = LaunchOptions("all", job.name, nproc=1, choice=choice, **fields)
+        if self.front_end is FrontEnd.PROGRAM:
+            options = options._replace(hooks=Hooks("team"))
+        self.note(f"launch {job}, with {fields}")
+        self.seen[f"{'queued' if options.queue else 'direct'} launch with {choice}"] += 1
+        self.jobs.append(job)
         result = self.run(CommandLine("train.py", ["--rate", str(self._rate)], output="out"), options)
         self._check(job, result, is_fetched=not options.detach)
-        self.wait(random.choice([0, 4, 30]))
+        return result
 
     def _latest_job(self):
         """Return the latest launch that was not refused."""
@@ -267,7 +280,13 @@ class RelaunchSimulation(CommandWorld):
             self._end_script(process)
             return False
         if member.position is None:
-            member.join(self.random.getrandbits(60))
+            try:
+                member.join(self.random.getrandbits(60))
+            except ConfigError as error:
+                self.note(f"{job.name} is refused on {machine.name}: {error}")
+                self._check_refusal(job, str(error))
+                member.exit(1)
+                return False
             self.note(f"{job.name} joins on {machine.name} at step {member.position.step}")
             job.trainers.setdefault(member.processes.spec.id, set()).add(machine)
             self._check_start(job, machine, member)
@@ -298,6 +317,8 @@ class RelaunchSimulation(CommandWorld):
         if best.position.step < STEPS and not is_stopping:
             if len(members) < members[0].processes.spec.min_nodes:
                 return
+            for member in members:
+                member.begin(best.position)
             if job.bug is Bug.FIRST_STEP:
                 self.seen["crash in the first step"] += 1
                 for member in members:
@@ -324,6 +345,16 @@ class RelaunchSimulation(CommandWorld):
         process.job.saved[process.member.processes.spec.id, machine] = process.member.saved_step
 
     # ------------------------------------------------------------------------------------- the checks
+    def _check_refusal(self, job, text):
+        assert REFUSAL in text
+        assert job.choice is RunChoice.DEFAULT, "A launch with an option was refused."
+        assert not job.saved, "A restart was refused."
+        data, rate = job.label
+        assert any(other.saved and other.label == (1 - data, rate) for other in self.jobs), (
+            "Nothing has changed."
+        )
+        self.seen["refusal"] += 1
+
     def _check_start(self, job, machine, member):
         step, attempt = member.position.step, member.processes.spec.id
         if (own := job.saved.get((attempt, machine))) is not None:
@@ -349,6 +380,9 @@ class RelaunchSimulation(CommandWorld):
         reminders = " ".join(line for line in result.lines if "without the unfetched results" in line)
         assert not any(name in reminders for name in self._abandoned), "It keeps naming a deleted run."
         self._check_progress()
+        if job.name not in self._launched_names() and any(REFUSAL in line for line in result.lines):
+            self._check_refusal(job, " ".join(result.lines))
+            self.seen["refusal by the launcher"] += 1
         last_lines = " ".join(result.lines[-LAST_LINES:])
         if LEADER_WARNING in last_lines:
             self.seen["warning about the leader"] += 1
@@ -357,24 +391,21 @@ class RelaunchSimulation(CommandWorld):
         path = self.root / MODEL
         rows = json.loads(path.read_text()) if path.exists() else None
         steps = [Step(*row) for row in rows or ()]
-        is_right = [(step.data, step.rate) for step in steps] == [job.label] * STEPS
         if any(machines <= job.quitters for machines in job.trainers.values()):  # as with a `break`
             self.seen["loop that all members have left"] += 1
         else:
             assert len(steps) == STEPS, f"Exit code 0 came without a complete model: {rows}"
             assert min(step.job for step in steps) >= job.oldest_job, f"An earlier run has come back: {steps}"
-            has_warning = CHANGE_WARNING in last_lines
-            assert is_right or has_warning, f"Exit code 0 came with another model: {steps}"
-            assert not (is_right and has_warning), "The warning is false."
-            has_trained = any(step.job == job.number for step in steps)
-            assert has_trained != ("No step was trained" in last_lines), "The last lines are misleading."
-            self.seen["warning about a change" if has_warning else "right model"] += 1
+            if others := [step.job for step in steps if (step.data, step.rate) != job.label]:
+                choices = {later.choice for later in self.jobs[max(others) + 1 : job.number + 1]}
+                assert RunChoice.RESUME in choices, f"Exit code 0 came with another model: {steps}"
+            self.seen["change that --resume has accepted" if others else "right model"] += 1
 
     def _check_progress(self):
         for job in self.jobs:
-            if (earlier := job.lost) is not None:
+            if job.saved and (earlier := job.lost) is not None:
                 printed = " ".join(line for other in self.jobs[earlier.number :] for line in other.log)
                 is_explained = any(message in printed for message in LOSS_MESSAGES)
                 assert is_explained, f"{job.name} has lost the progress of {earlier.name} without a message."
-            for message in ("Restoring the run", "was deleted, so", "has finished. The earlier"):
+            for message in ("Restored the run", "was deleted, so", "because it has finished"):
                 self.seen[message] |= any(message in line for line in job.log)

@@ -7,7 +7,7 @@ integrations do, and ``RelaunchSimulation`` plays the protocol between members.
 from __future__ import annotations
 
 import json
-import logging
+import math
 import os
 import sys
 from contextlib import contextmanager
@@ -19,20 +19,21 @@ from unittest.mock import patch
 import torch
 from support.workers.command_world import working_in
 
+from frogzmq.fabric.client.project_files import ProjectFiles
 from frogzmq.fabric.config import RESTARTED_VARIABLE, WORKER_JOB_VARIABLE
 from frogzmq.fabric.wire.messages.heartbeats import Experiment
 from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fabric.wire.team import Position, Setup
+from frogzmq.fabric.wire.team import Position
 from frogzmq.fleet.local import launcher, trainings
 from frogzmq.fleet.remote.worker.processes import launcher_arguments
 from frogzmq.integrations.run_directory import ProgramRun, RunDirectory
-from frogzmq.team.launch import training
+from frogzmq.team.launch import process, training
 from frogzmq.team.launch.names import TeamName
 from frogzmq.team.protocol.setups import make_setup
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.choice import DirectoryChoice
-from frogzmq.team.state.checkpoint.decision import Action, Default
+from frogzmq.team.state.checkpoint.decision import Request, Resume
 from frogzmq.team.state.checkpoint.resume import find_start
 from frogzmq.team.state.content import Content
 
@@ -71,15 +72,6 @@ class Weights:
         return []
 
 
-class _Collector(logging.Handler):
-    def __init__(self, lines):
-        super().__init__()
-        self._lines = lines
-
-    def emit(self, record):
-        self._lines.append(record.getMessage())
-
-
 class Member:
     """The local launcher of a job on one worker, and its only process. ``log`` receives their messages."""
 
@@ -90,8 +82,10 @@ class Member:
         self._front_end = front_end
         self._log = log
         self._root = processes.root
-        self._directory = None
+        self._process = process.ScriptProcess(since=math.inf)
+        self._choice = None
         fields, *command = launcher_arguments(processes.spec, 1)
+        self._command = command
         spec = launcher.LaunchSpec([sys.executable, *command], **json.loads(fields), for_worker=True)
         self._env = {WORKER_JOB_VARIABLE: str(self._root.parent)}
         self._env[RESTARTED_VARIABLE] = str(int(processes.is_restart))
@@ -104,42 +98,58 @@ class Member:
 
     @contextmanager
     def _running(self):
-        logger, collector = logging.getLogger("frogzmq.integrations"), _Collector(self._log)
-        logger.addHandler(collector)
         os.environ.update(self._env)
         try:
-            with working_in(self._root), patch.object(trainings, "print_status", self._log.append):
-                training._closed_trainings = 0
+            with (
+                working_in(self._root),
+                patch.object(trainings, "print_status", self._log.append),
+                patch.object(sys, "argv", self._command),
+                patch.object(process, "_script", lambda: self._root / "train.py"),
+                patch.object(ProjectFiles, "_imported", lambda files: files._modules),  # saves time
+            ):
                 yield
         finally:
-            training._closed_trainings = 0
-            logger.removeHandler(collector)
             for name in self._env:
                 del os.environ[name]
 
+    def _open_checkpoint(self):
+        if self._front_end is FrontEnd.TEAM:
+            return Checkpoint("out/ckpt")
+        program = ProgramRun(self._root / "out/_team") if self._front_end is FrontEnd.PROGRAM else None
+        directory = RunDirectory("out", program)
+        directory.claim()
+        return directory.team_checkpoint()
+
     def join(self, noise):
+        """Load the run that this launch continues. Raises ``ConfigError`` if the launch is refused."""
         with self._running():
-            launch = training.current_launch(TeamName("train.py"))
-            choice = None
-            if self._front_end is FrontEnd.TEAM:
-                self._checkpoint = Checkpoint("out/ckpt")
-                choice = DirectoryChoice(self._checkpoint.folder, launch, Default.RESUME, Setup(), set())
-            else:
-                program = (
-                    ProgramRun(self._root / "out/_team") if self._front_end is FrontEnd.PROGRAM else None
-                )
-                self._directory = RunDirectory("out", program)
-                self._directory.claim()
-                self._checkpoint = self._directory.open_checkpoint(resume=False)
-            is_new = launch.choice is RunChoice.NEW
-            self.setup = make_setup({}, {}, 0, f"{noise:016x}", training_id=launch.training_id, is_new=is_new)
+            launch = training.current_launch(self._process, TeamName("train.py"))
+            self._checkpoint = self._open_checkpoint()
+            folder = self._checkpoint.folder
+            self._process.files(launch).search(folder)
+            self.setup = make_setup(
+                {},
+                {},
+                0,
+                f"{noise:016x}",
+                training_id=launch.training_id,
+                is_new=launch.choice is RunChoice.NEW,
+                command=self._process.command(launch),
+            )
             self.weights = Weights(noise)
-            initial, action = Position(data="rows"), choice.action if choice else Action.CONTINUE
-            start = find_start(self.weights, self.setup, initial, self._checkpoint, None, action=action)
-            if choice:
-                self._log += [message.text for message in choice.warnings() + choice.settle(start.position)]
-            self._training = training.Training(launch, self.setup, self._checkpoint.folder)
-            self.position = self._training.begin(start.position)
+            self._training = training.Training(self._process, launch, folder)
+            request = Request(launch, Resume.DEFAULT, self.setup, "rows")
+            self._choice = DirectoryChoice(folder, self._process, request, self._training)
+            self._log += [message.text for message in self._choice.open("team", has_state=False)]
+            initial, run = Position(data="rows"), self._choice.decision.run
+            self.position = find_start(
+                self.weights, self.setup, initial, self._checkpoint, None, run=run
+            ).position
+            self._training.report(self.position)
+
+    def begin(self, position):
+        """Begin the first step, in a team that is at ``position``."""
+        self._log += [message.text for message in self._choice.settle(position)]
 
     def experiment(self, setups):
         position = self.position
@@ -163,12 +173,15 @@ class Member:
         self.position = position.model_copy(update=changes)
 
     def save(self):
-        position = self.position.model_copy(update={"record": self._training.record_at(self.position)})
+        self.begin(self.position)
+        position = self.position.model_copy(update=self._choice.describe())
         self._checkpoint.save(Content(position, self.weights.read()))
         self.saved_step = position.step
 
     def end_loop(self, leader, *, is_leader, is_paused):
         self._training.end(self.position, leader.id, is_leader=is_leader, is_paused=is_paused)
+        if not is_paused:
+            self._choice.end_loop(self.position, is_leader=is_leader)
         self.save()
 
     def save_model(self, *, is_damaged=False):
@@ -178,11 +191,11 @@ class Member:
         with self._running():
             if self.position is not None:
                 self._training.close(self.position)
-            self._trainings.conclude(code, for_worker=True)
+            code = self._trainings.conclude(code, for_worker=True)
         self.release()
         self.processes.exit(code)
 
     def release(self):
         """Release the locks, as the system does when a process is killed."""
-        if self._directory is not None:
-            self._directory.close()
+        if self._choice is not None:
+            self._choice.close()
