@@ -59,9 +59,12 @@ def test_a_team_checkpoint_opens(stored: Path, name: str, bias: float) -> None:
 
 
 def resume(stored: Path, name: str) -> dict[str, list[float]]:
+    """Extend a finished run, which takes ``resume="always"`` since release 0.14."""
+    script = stored / "train.py"
+    script.write_text(script.read_text().replace("exchange=exchange", 'exchange=exchange, resume="always"'))
     with Fleet(stored.parent) as fleet:
         env = _environment(fleet.start().runtime_dir) | {"OMP_NUM_THREADS": "1"}
-        command = [sys.executable, stored / "train.py", stored / name, "8"]
+        command = [sys.executable, script, stored / name, "8"]
         result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
