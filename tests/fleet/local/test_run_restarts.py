@@ -58,6 +58,16 @@ IS_TOO_LATE = """
 pathlib.Path("finish").touch()
 time.sleep(600)
 """
+REPORTS = """
+import pathlib, sys
+from frogzmq.fabric.client.launches import JournalEntry, LaunchInfo, append_to_journal
+from frogzmq.fabric.wire.runs import LoopState, Refusal, TrainingReport
+
+refusal = {refusal}
+report = TrainingReport(number=1, state=LoopState("{state}"), refusal=refusal and Refusal(**refusal))
+append_to_journal(pathlib.Path(LaunchInfo.inherited().journal), JournalEntry(report=report))
+sys.exit({code})
+"""
 
 
 @pytest.fixture(scope="module")
@@ -96,6 +106,22 @@ def test_a_member_on_another_machine_counts_as_alive(peers, capfd):
     alpha.wait_for(lambda state: not any(row["parties"] for row in state["jobs"]))
     assert run(alpha, "raise SystemExit(3)") == 3
     assert "the rest of its team has finished or is gone" in capfd.readouterr().err
+
+
+def test_a_refusal_uses_no_restart(peers, capfd):
+    alpha, beta = peers
+    with closing(FakeMember(beta, "team train.py")):
+        alpha.wait_for(lambda state: any(row["parties"] for row in state["jobs"]))
+        assert run(alpha, REPORTS.format(state="running", refusal={"reason": "It has changed."}, code=1)) == 1
+    alpha.wait_for(lambda state: not any(row["parties"] for row in state["jobs"]))
+    log = capfd.readouterr().err
+    assert "Restarting it" not in log
+    assert "It has changed." in log
+
+
+@pytest.mark.parametrize("max_nodes", [None, 2], ids=["fixed", "elastic"])
+def test_a_stopped_team_gives_exit_code_130(peers, max_nodes):
+    assert run(peers[0], REPORTS.format(state="paused", refusal=None, code=0), max_nodes=max_nodes) == 130
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGKILL")
