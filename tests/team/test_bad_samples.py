@@ -39,8 +39,8 @@ class Poisoned:
         return ROWS[index]
 
 
-def train(exchange, fault, workers=0, epochs=3, checkpoint=None):
-    trainer = Trainer(exchange, checkpoint=checkpoint)
+def train(exchange, fault, workers=0, epochs=3, **options):
+    trainer = Trainer(exchange, **options)
     for batch in trainer.team.batches(Poisoned(fault), BATCH, epochs, shuffle=False, num_workers=workers):
         trainer.train_on(batch)
     return trainer.result()
@@ -87,7 +87,7 @@ def test_diloco_skips_the_sample(scripted, fault, size):
 
 @pytest.mark.parametrize("exchange", ["exact", "diloco"])
 def test_the_checkpoint_remembers_the_sample(scripted, tmp_path, exchange):
-    script = partial(train, exchange, "raise", checkpoint=tmp_path / "run")
+    script = partial(train, exchange, "raise", checkpoint=tmp_path / "run", resume="always")
     first = scripted.run(*[partial(script, epochs=1)] * 2)
     assert [member.error for member in first].count("OSError: The image is truncated.") == 1
     (resumed,) = scripted.run(partial(script, epochs=2))

@@ -387,7 +387,7 @@ def test_a_read_only_directory_can_be_loaded(tmp_path: Path) -> None:
     wrapper = ["unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', str(directory)]
     if not shutil.which("unshare") or subprocess.run([*wrapper, "true"], timeout=60, check=False).returncode:
         pytest.skip("needs a mount namespace")
-    assert "will not be saved" in run_python(READ_ONLY_SCRIPT, directory, *wrapper)
+    assert "Cannot store checkpoints in" in run_python(READ_ONLY_SCRIPT, directory, *wrapper)
 
 
 def test_a_path_that_cannot_hold_checkpoints_is_refused(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 import torch
 from support.team.members import note
 
-from frogzmq import Team
+from frogzmq import Checkpoint, Team
 from frogzmq.fabric.wire.team import Setup
 from frogzmq.hooks import QuantizedState
 from frogzmq.team.data.labels import encode_labels
@@ -23,7 +23,7 @@ from frogzmq.team.protocol.setups import make_setup
 pytestmark = pytest.mark.torch
 
 ROWS = torch.randn(400, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
-CHANGED = "the following has changed: the samples"
+CHANGED = "the training data has changed since step 13"
 
 
 @dataclass
@@ -181,12 +181,19 @@ def test_the_comparison_does_not_read_a_stream_again(scripted):
     ],
     ids=["labels", "pictures", "stream"],
 )
-def test_a_resume_warns_only_if_the_samples_have_changed(scripted, tmp_path, original, changed):
-    for steps in (3, 10, 13):  # an epoch has 10
-        (member,) = scripted.run(partial(train, original, steps, checkpoint=tmp_path))
-        assert CHANGED not in member.log
+def test_a_resume_is_refused_only_if_the_samples_have_changed(scripted, tmp_path, original, changed):
+    first_step = 0
+    for stop in (3, 10, 13):  # an epoch has 10
+        (member,) = scripted.start(partial(train, original, 16, checkpoint=tmp_path))
+        scripted.run_to(stop - 1)
+        scripted.request_stop()
+        scripted.finish()
+        assert len(member.notes) == stop - first_step
+        first_step = stop
     (member,) = scripted.run(partial(train, changed, 16, checkpoint=tmp_path))
-    assert CHANGED in member.log
+    assert CHANGED in member.error
+    assert Checkpoint(tmp_path).load().position.step == 13
+    (member,) = scripted.run(partial(train, changed, 16, checkpoint=tmp_path, resume="always"))
     assert len(member.notes) == 3
 
 

@@ -318,7 +318,8 @@ def fine_tune_with_diloco(kind: str, frozen: str, checkpoint: Path, size: int) -
     model[:20].requires_grad_(False)
     optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], foreach=False)
     outer = DiLoCo(model, every=3, fragments=3)
-    team = Team(model, optimizer, exchange=outer, frozen=frozen, checkpoint=Checkpoint(checkpoint, steps=1))
+    saving = {"checkpoint": Checkpoint(checkpoint, steps=1), "resume": "always"}
+    team = Team(model, optimizer, exchange=outer, frozen=frozen, **saving)
     steps = []
     for x in team.batches(ROWS, 8, epochs=1000 + (size == 1)):
         steps.append(team.step)
@@ -447,7 +448,7 @@ def train_with_an_average(kind: str, checkpoint: Path | None, steps: int) -> lis
     model = nn.Linear(8, 1).to(where)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
     average = MovingAverage(model)
-    team = Team(model, optimizer, average, checkpoint=checkpoint and Checkpoint(checkpoint))
+    team = Team(model, optimizer, average, checkpoint=checkpoint and Checkpoint(checkpoint), resume="always")
     for x in team.batches(ROWS, 8, steps=steps):
         team.backward(model(x.to(where)).square().mean())
         optimizer.step()

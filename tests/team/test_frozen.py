@@ -48,8 +48,9 @@ def saved_keys(directory: Path) -> set[str]:
 def train(directory, mode, steps, exchange="exact", unfreezes=False, **model_options):
     model = make_model(**model_options)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
-    team = Team(model, optimizer, checkpoint=directory, frozen=mode, exchange=make_exchange(exchange, model))
-    for x in team.batches(ROWS, 8, steps=steps):
+    options = {"checkpoint": directory, "resume": "always", "frozen": mode}
+    team = Team(model, optimizer, exchange=make_exchange(exchange, model), **options)
+    for x in team.batches(ROWS, 8, steps=steps, seed=0):
         if unfreezes:  # trains 1.bias in one step only
             model[1].bias.requires_grad_(team.step == 1)
         team.backward(model(x).square().mean())

@@ -21,6 +21,7 @@ from frogzmq.team.setup.settings import model_fields
 from frogzmq.team.state.content import Content
 
 STEPS = 24
+OWN_FIELDS = {"record": None, "latest_setup": None}  # which describe the member that has saved a checkpoint
 ROWS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0))
 
 
@@ -150,7 +151,7 @@ def test_the_checkpoint_of_another_run_is_refused_and_untouched(
     stale.save(Content(content.position.model_copy(update={"step": 1000}), content.value))
     files = files_in(stale.folder)
     first = start_running(scripted, Script(exchange))
-    message = refusal(scripted, Script(exchange, team={"checkpoint": stale}))
+    message = refusal(scripted, Script(exchange, team={"checkpoint": stale, "resume": "always"}))
     assert "checkpoint is from a different run" in message
     assert expected in message
     assert files_in(stale.folder) == files
@@ -166,12 +167,12 @@ def test_resuming_with_changed_settings_keeps_the_identity(
     new, old = tmp_path / "new", tmp_path / "old"
     scripted.run(partial(train, Script(exchange, steps=4, team={"checkpoint": new})))
     shutil.copytree(new, old)
-    changed = Script(exchange, seed=5, lr=0.002, team={"checkpoint": new, "resume_settings": "script"})
+    changed = Script(exchange, seed=5, lr=0.002, team={"checkpoint": new, "resume": "always"})
     scripted.run(partial(train, replace(changed, steps=8)))
     first = start_running(scripted, changed, step=10)
     late = join_and_finish(scripted, first, replace(changed, team=changed.team | {"checkpoint": old}))
     assert "Loaded the checkpoint" in late.log
-    positions = [Checkpoint(path).load().position.model_copy(update={"record": None}) for path in (old, new)]
+    positions = [Checkpoint(path).load().position.model_copy(update=OWN_FIELDS) for path in (old, new)]
     assert positions[0] == positions[1]
 
 

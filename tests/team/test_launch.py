@@ -19,6 +19,8 @@ from support.team.loops import BATCH, ROWS, Trainer, check_finished, global_batc
 from support.team.memory_session import MemorySession
 
 from frogzmq.base.platform import processes
+from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.config import LAUNCH_VARIABLE
 from frogzmq.fabric.keys.invitations import read_invitation
 from frogzmq.fabric.runtime.schedulers import slurm_task
 from frogzmq.fabric.wire.messages.base import Identity
@@ -36,6 +38,10 @@ TWO_NODES = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "0", "WORLD
 
 def run_id(text, **more):
     return {"TORCHELASTIC_RUN_ID": text} | more
+
+
+def launched(job=""):
+    return run_id(job or "train.py") | {LAUNCH_VARIABLE: LaunchInfo(id="now", job=job).model_dump_json()}
 
 
 def array_task(index, array="68"):
@@ -62,18 +68,19 @@ def name_in(env, command="train.py", launcher="", job=None):
     ("env", "launcher", "job", "expected"),
     [
         ({}, "", None, ("train.py", False)),
+        (launched(), "frogzmq run train.py", None, ("train.py", False)),
         (array_task(1) | run_id("other"), "", "digits", ("digits", True)),
         (run_id("digits"), "torchrun --rdzv-id digits", None, ("digits", True)),
         (run_id(UUIDS[0]), f"torchrun --rdzv_id={UUIDS[0]}", None, (UUIDS[0], True)),
         (run_id(UUIDS[0], PET_RDZV_ID=UUIDS[0]), "torchrun", None, (UUIDS[0], True)),
         (run_id(UUIDS[0], FROGZMQ_WORKER_JOB="job"), "", None, (UUIDS[0], False)),
         (run_id("none", FROGZMQ_STORE="round"), "torchrun --rdzv-backend frogzmq", None, ("none", False)),
-        (run_id("digits"), "frogzmq run --job digits", None, ("digits", True)),
+        (launched("digits"), "frogzmq run --job digits", None, ("digits", True)),
         (array_task(1) | run_id("train.py"), "frogzmq run train.py", None, ("train.py", False)),
     ],
 )
 def test_released_names_stay(env, launcher, job, expected):
-    assert name_in(env, "scripts/train.py --lr 1", launcher, job) == expected
+    assert name_in(env, "scripts/train.py", launcher, job) == expected
 
 
 @pytest.mark.parametrize(
@@ -83,6 +90,11 @@ def test_released_names_stay(env, launcher, job, expected):
         ((run_id(UUIDS[0]), "train.py"), ({}, "train.py"), True),
         ((run_id("none"), "train.py --local-rank=0 x"), (run_id("none"), "train.py --local-rank=1 x"), True),
         ((run_id(UUIDS[0]), "train.py --seed 1"), (run_id(UUIDS[1]), "train.py --seed 2"), False),
+        (({}, "train.py --lr 1"), ({}, "train.py --lr 2"), False),
+        (({}, "train.py --lr 1"), (launched(), "train.py --lr 1 --resume"), True),
+        ((launched(), "train.py --lr 1"), (launched(), "train.py --lr 2"), False),
+        ((launched("digits"), "train.py --lr 1"), (launched("digits"), "other.py --lr 2"), True),
+        (({}, "数字.py"), ({}, "文字.py"), False),
         ((run_id("none"), "train.py"), (run_id("none"), "other.py"), False),
         ((array_task(0), "train.py"), (array_task(1), "train.py"), False),
         ((array_task(0), "train.py"), (array_task(0) | {"SLURM_RESTART_COUNT": "1"}, "train.py"), True),

@@ -18,16 +18,18 @@ from frogzmq.integrations.programs.hooks import Hooks
 pytestmark = pytest.mark.torch
 
 
-def train(directory=None, steps=4):
+def train(directory=None, steps=4, *, fails=False, **options):
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    team = Team(model, optimizer, job="seeds", checkpoint=directory)
+    team = Team(model, optimizer, job="seeds", checkpoint=directory, **options)
     trained = []
     for x in team.batches(torch.ones(64, 1), 4, steps=steps):
         trained.append(team.step)
         team.backward(model(x).mean())
         optimizer.step()
         optimizer.zero_grad()
+    if fails:
+        raise RuntimeError("The run stays unfinished.")
     return trained
 
 
@@ -42,9 +44,9 @@ def use_seed(monkeypatch):
 def test_a_run_continues_only_with_the_first_seed_that_it_has_recorded(scripted, use_seed, tmp_path):
     for step, seed in enumerate([None, 3, 3, None]):
         use_seed(seed)
-        assert scripted.run(partial(train, tmp_path, step + 1))[0].value == [step]
+        assert scripted.run(partial(train, tmp_path, step + 1, resume="always"))[0].value == [step]
     use_seed(4)
-    (member,) = scripted.run(partial(train, tmp_path, 9))
+    (member,) = scripted.run(partial(train, tmp_path, 9, resume="always"))
     assert "its run has the seed 3, but this launch has 4" in member.error
     assert "Pass --seed 3" in member.error
 
@@ -66,7 +68,7 @@ def test_a_sweep_line_has_its_number_unless_it_resumes(scripted, use_seed, tmp_p
 
     assert (seed_of_line(), seed_of_line(0)) == (5, 0)
     use_seed(recorded)
-    scripted.run(partial(train, tmp_path / "_team"))
+    assert scripted.run(partial(train, tmp_path / "_team", fails=True))[0].error.startswith("RuntimeError")
     assert (seed_of_line(), seed_of_line(9), seed_of_line(choice="new")) == (expected, 9, 5)
     CheckpointFiles(tmp_path / "_team").mark_finished()
     assert seed_of_line() == 5

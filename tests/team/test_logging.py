@@ -12,7 +12,7 @@ ROUTINE = ["Loaded the checkpoint for step 1", "joined at step", "This member tr
 
 
 def train(directory, steps):
-    trainer = Trainer(checkpoint=directory)
+    trainer = Trainer(checkpoint=directory, resume="always")
     for batch in trainer.team.batches(ROWS, BATCH, steps=steps):
         trainer.train_on(batch)
     return trainer.result()

@@ -38,7 +38,8 @@ from support.running.waiting import wait_until
 NEW_MODEL = "trainer = Trainer({exchange!r}, job='train.py', checkpoint={checkpoint!r}); team = trainer.team"
 NEW_TEAM = """
 team = frogzmq.Team(
-    trainer.model, trainer.optimizer, scheduler=trainer.scheduler, job='train.py', checkpoint={checkpoint!r}
+    trainer.model, trainer.optimizer, scheduler=trainer.scheduler, job='train.py', checkpoint={checkpoint!r},
+    resume='unfinished',
 )
 """
 # The cell asks for the interrupt if the condition `before` or `after` the backward pass holds.

@@ -30,7 +30,7 @@ def test_the_bar_of_a_resumed_run_counts_the_remaining_steps(in_process, tmp_pat
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for epochs in (3, 5):
         output = io.StringIO()
-        team = frogzmq.Team(model, optimizer, checkpoint=tmp_path)
+        team = frogzmq.Team(model, optimizer, checkpoint=tmp_path, resume="always")
         batches = team.batches(torch.ones(8, 1), global_batch_size=4, epochs=epochs)
         for x in tqdm(batches, file=output, **options):
             team.backward(model(x).mean())

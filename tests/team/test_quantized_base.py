@@ -67,7 +67,8 @@ def evaluate(model: nn.Module) -> None:
 def train(directory, steps, mode="verify", exchange="exact", evaluates=False, **model_options):
     model = make_model(**model_options)
     optimizer = torch.optim.SGD(trained(model), lr=0.05)
-    team = Team(model, optimizer, checkpoint=directory, frozen=mode, exchange=make_exchange(exchange, model))
+    options = {"checkpoint": directory, "resume": "always", "frozen": mode}
+    team = Team(model, optimizer, exchange=make_exchange(exchange, model), **options)
     for x in team.batches(ROWS, 8, steps=steps, shuffle=False):
         note(team.step)
         team.backward(model(x).square().mean())
@@ -169,8 +170,9 @@ def test_scales_stay_comparable_in_a_setup_that_is_too_large() -> None:
 
 
 @pytest.mark.usefixtures("in_process")
-def test_a_checkpoint_of_release_a890056_resumes(tmp_path: Path) -> None:
+def test_a_checkpoint_of_release_a890056_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """That release wrote it with ``qlora.py checkpoint-qlora 4``."""
+    monkeypatch.setattr("frogzmq.Team", partial(Team, resume="always"))
     run = runpy.run_path(str(STORED / "qlora.py"))["train"]
     old = shutil.copytree(STORED / "checkpoint-qlora", tmp_path / "old")
     old_setup = Checkpoint(old).load().position.setup

@@ -11,6 +11,7 @@ import subprocess
 import threading
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 
 from frogzmq import Checkpoint, Team
 from frogzmq.diloco import DiLoCo
+from frogzmq.fabric.store.checkpoints import CheckpointFiles
+from frogzmq.fabric.store.runs import teams_using
 
 pytestmark = [
     pytest.mark.usefixtures("in_process"),
@@ -50,11 +53,17 @@ def flat(model: nn.Module) -> list[float]:
 
 
 # ------------------------------------------------------------------------------ changed settings
-def scheduled_rates(directory: Path, steps: int, lr: float, length: int, **options: Any) -> dict[int, float]:
+def scheduled_rates(
+    directory: Path, steps: int, lr: float, length: int, by_framework: bool = False
+) -> dict[int, float]:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
     cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
-    team = Team(model, optimizer, scheduler=cosine, checkpoint=directory, **options)
+    team = Team(
+        model, optimizer, scheduler=cosine, checkpoint=directory, resume=None if by_framework else "always"
+    )
+    if by_framework:
+        team._request_resume()
     rates = {}
     for x in team.batches(ROWS, 2, steps=steps):
         rates[team.step] = optimizer.param_groups[0]["lr"]
@@ -67,53 +76,36 @@ def cosine_rates(steps: range, lr: float, length: int) -> Any:
     return pytest.approx({step: lr * (1 + math.cos(math.pi * step / length)) / 2 for step in steps})
 
 
-def test_changed_settings_cause_a_warning_or_are_applied(
+def test_a_requested_resume_applies_the_scripts_settings(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     scheduled_rates(tmp_path, 2, 0.1, 10)
     origin = Checkpoint(tmp_path).load().position.origin
     assert scheduled_rates(tmp_path, 4, 0.1, 10) == cosine_rates(range(2, 4), 0.1, 10)
-    assert "in the script" not in caplog.text
+    assert "Applied" not in caplog.text
 
-    assert scheduled_rates(tmp_path, 6, 0.02, 20) == cosine_rates(range(4, 6), 0.1, 10)
-    assert "lr is 0.02 in the script, but 0.1 in the checkpoint" in caplog.text
-    assert "scheduler.T_max is 20 in the script, but 10 in the checkpoint" in caplog.text
-
-    assert scheduled_rates(tmp_path, 8, 0.02, 20, resume_settings="script") == cosine_rates(
-        range(6, 8), 0.02, 20
-    )
+    assert scheduled_rates(tmp_path, 6, 0.02, 20) == cosine_rates(range(4, 6), 0.02, 20)
+    assert "Applied" in caplog.text
     caplog.clear()
-    assert scheduled_rates(tmp_path, 10, 0.02, 20) == cosine_rates(range(8, 10), 0.02, 20)
-    assert "in the script" not in caplog.text
+    assert scheduled_rates(tmp_path, 8, 0.02, 20) == cosine_rates(range(6, 8), 0.02, 20)
+    assert "Applied" not in caplog.text
     assert Checkpoint(tmp_path).load().position.origin == origin
 
 
-@pytest.mark.parametrize("kind", ["exact", "diloco"])
-def test_a_changed_config_is_named_first_and_last_and_keeps_the_identity(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
+def test_a_frameworks_resume_keeps_the_checkpoints_settings(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def run(steps: int, config: Any) -> list[str]:
-        caplog.clear()
-        model = make_model()
-        optimizer = torch.optim.SGD(model.parameters(), 0.01)
-        team = Team(model, optimizer, checkpoint=tmp_path, config=config, exchange=make_exchange(kind, model))
-        for x in team.batches(ROWS, 2, steps=steps):
-            take_step(team, optimizer, x)
-        assert team.step == steps
-        return [message for message in caplog.messages if "config" in message.replace(str(tmp_path), "")]
+    scheduled_rates(tmp_path, 4, 0.1, 10)
+    assert scheduled_rates(tmp_path, 6, 0.02, 20, by_framework=True) == cosine_rates(range(4, 6), 0.1, 10)
+    assert "lr is 0.02 in the script, but 0.1 in the checkpoint" in caplog.text
+    assert "scheduler.T_max is 20 in the script, but 10 in the checkpoint" in caplog.text
 
-    config = {"dropout": 0.1, "data": {"path": Path("a"), "flip": True}, "name": "base"}
-    assert run(2, config) == []
+
+@pytest.mark.parametrize("kind", ["exact", "diloco"])
+def test_a_requested_resume_with_a_changed_config_keeps_the_identity(tmp_path: Path, kind: str) -> None:
+    assert train(tmp_path, kind, 2, config={"dropout": 0.1}) == [0, 1]
     first = Checkpoint(tmp_path).load().position
-    assert run(4, config) == []
-    warning, last_line = run(6, config | {"dropout": 0.2, "data": {"path": Path("b"), "crop": 8}})
-    assert warning == last_line == caplog.messages[-1]
-    assert 'pass resume="unfinished" or "never"' in warning
-    assert "config.dropout is 0.2 in the script, but was 0.1" in warning
-    assert "config.data.path is 'b' in the script, but was 'a'" in warning
-    assert "config.data.crop is 8 in the script, but was not set" in warning
-    assert "config.data.flip is not set in the script, but was True" in warning
-    assert warning.count("in the script") == 4
+    assert train(tmp_path, kind, 4, config={"dropout": 0.2}) == [2, 3]
     last = Checkpoint(tmp_path).load().position
     assert (last.origin, last.setup) == (first.origin, first.setup)
 
@@ -151,7 +143,11 @@ def unfreeze_in_step_2(
 @pytest.mark.parametrize("interrupted_at", [2, 3])
 def test_added_groups_are_restored_on_resume(tmp_path: Path, interrupted_at: int) -> None:
     unfreeze_in_step_2(interrupted_at, checkpoint=tmp_path)
-    assert unfreeze_in_step_2(6, checkpoint=tmp_path) == unfreeze_in_step_2(6)
+    resumed: list[Any] = []
+    assert unfreeze_in_step_2(6, resumed.append, checkpoint=tmp_path, resume="always") == unfreeze_in_step_2(
+        6
+    )
+    assert [step for step, _ in resumed] == [*range(interrupted_at, 6)]
 
 
 def test_added_groups_are_restored_for_a_joining_member(scripted: ScriptedTeam) -> None:
@@ -169,7 +165,8 @@ def test_added_groups_are_restored_for_a_joining_member(scripted: ScriptedTeam) 
 def continue_format_1(directory: Path, diloco: bool, steps: int) -> tuple[list[int], list[float]]:
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
-    team = Team(model, optimizer, checkpoint=directory, exchange=DiLoCo(model, every=2) if diloco else None)
+    exchange = DiLoCo(model, every=2) if diloco else None
+    team = Team(model, optimizer, checkpoint=directory, resume="always", exchange=exchange)
     seen = []
     for x in team.batches(ROWS, batch=2, steps=steps):
         seen.append(team.step)
@@ -213,12 +210,11 @@ def test_torchs_get_state_dict_recipe_restores_the_optimizer(tmp_path: Path) -> 
 
 
 # ------------------------------------------------------------------------------ failing disks
-def train(directory: Path, kind: str, steps: int, blocks_at: int = -1) -> list[int]:
+def train(directory: Path, kind: str, steps: int, blocks_at: int = -1, **options: Any) -> list[int]:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    team = Team(
-        model, optimizer, checkpoint=Checkpoint(directory, steps=1), exchange=make_exchange(kind, model)
-    )
+    options |= {"checkpoint": Checkpoint(directory, steps=1), "resume": "always"}
+    team = Team(model, optimizer, exchange=make_exchange(kind, model), **options)
     seen = []
     for x in team.batches(ROWS, 2, steps=steps):
         seen.append(team.step)
@@ -284,14 +280,36 @@ def test_training_never_waits_for_the_disk(
 
 
 @pytest.mark.integration
-def test_a_run_resumes_from_a_read_only_directory(members: Members, tmp_path: Path) -> None:
+def test_a_read_only_directory_is_refused_unless_its_run_is_complete(
+    members: Members, tmp_path: Path
+) -> None:
     directory = tmp_path / "run"
     train(directory, "exact", 2)
     prefix = ["unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', str(directory)]
     if not shutil.which("unshare") or subprocess.run([*prefix, "true"], timeout=60, check=False).returncode:
         pytest.skip("needs a mount namespace")
-    (member,) = members.start(partial(train, directory, "exact", 4), prefix=prefix)
-    members.finish()
-    assert member.value == [2, 3]
-    assert "will not be saved" in member.log
-    assert "no checkpoint of the last steps" in member.log
+    for steps in (2, 4):
+        members.start(partial(train, directory, "exact", steps), prefix=prefix)
+        members.finish()
+    complete, longer = members.all
+    assert complete.value == []
+    assert longer.error.startswith("ConfigError: Cannot store checkpoints")
+    assert "Read-only file system" in longer.error
+
+
+@pytest.mark.parametrize("kind", ["exact", "diloco"])
+@pytest.mark.parametrize("problem", ["make this one writable", "each needs 52 B, but its disk has 51 B free"])
+def test_a_directory_that_cannot_hold_the_state_is_refused_before_the_first_step(
+    scripted: ScriptedTeam, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, problem: str
+) -> None:
+    if "writable" in problem:
+        monkeypatch.setattr(
+            CheckpointFiles, "prepare", lambda _: "Cannot store checkpoints: it is read-only."
+        )
+    else:
+        monkeypatch.setattr("frogzmq.team.state.checkpoint.disk_of", lambda _: SimpleNamespace(free=51))
+    (member,) = scripted.start(partial(train, tmp_path, kind, 4))
+    scripted.run_to(0)
+    assert member.error.startswith("ConfigError")
+    assert problem in member.error
+    assert not teams_using(tmp_path)

@@ -2,74 +2,109 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.store.runs import StoredRun
 from frogzmq.fabric.wire.messages.heartbeats import Experiment
 from frogzmq.fabric.wire.runs import CheckpointRecord, RunChoice
-from frogzmq.fabric.wire.team import Setup
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.protocol.setups import SetupRegistry
-from frogzmq.team.state.checkpoint.choice import DirectoryChoice
-from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
+from frogzmq.team.state.checkpoint.decision import Request, Resume, decide
 
-BEGIN, CONTINUE, RESTORE = Action.BEGIN, Action.CONTINUE, Action.RESTORE
-
-
-def saved(launch="earlier", number=1, command="same", began_in="", **fields):
-    return SavedRun(10, CheckpointRecord(launch=launch, number=number, command=command, **fields), began_in)
+NEW, REFUSED = "new", "refused"
 
 
-def actions(current, previous=None, choice=RunChoice.DEFAULT, launch_id="now"):
-    """Return the actions of `checkpoint=`, of a plain `train()` and of `--team`."""
-    launch = LaunchInfo(id=launch_id, choice=choice, command="same")
-    defaults = (Default.RESUME, Default.NEW, Default.SAME_COMMAND)
-    return [decide(launch, default, current, previous).action for default in defaults]
+def saved(
+    launch="earlier", *, command="same", lr="1", code="same", step=10, data="rows", began_in="", **fields
+):
+    fields = {"number": 1, "command": command, "commands": [command], "recipe": {"train.py": code}} | fields
+    setup = Setup(settings={"lr": lr}, training_id=began_in)
+    position = Position(step=step, data=data, setup=setup, record=CheckpointRecord(launch=launch, **fields))
+    return StoredRun(Path("out"), [Path("out/step.json")], position)
 
 
-@pytest.mark.parametrize(
-    ("current", "previous", "expected"),
-    [
-        (saved(), None, [CONTINUE, BEGIN, CONTINUE]),
-        (saved(is_finished=True), None, [CONTINUE, BEGIN, BEGIN]),
-        (saved(command="other"), None, [CONTINUE, BEGIN, BEGIN]),
-        (saved(command="other"), saved(), [CONTINUE, BEGIN, RESTORE]),
-        (None, saved(), [CONTINUE, BEGIN, RESTORE]),
-        (saved(command="other"), saved(is_finished=True), [CONTINUE, BEGIN, BEGIN]),
-        (saved(is_finished=True), saved(), [CONTINUE, BEGIN, BEGIN]),
-    ],
-    ids=[
-        "unfinished",
-        "finished",
-        "edited",
-        "undone",
-        "crashed",
-        "undone but finished",
-        "replaced on purpose",
-    ],
-)
-def test_each_front_end_has_its_default(current, previous, expected):
-    assert actions(current, previous) == expected
+def changed_files(recipe):
+    return [name for name, code in recipe.items() if code != "same"]
 
 
-def test_the_options_override_every_default():
-    assert actions(saved(), choice=RunChoice.NEW) == [BEGIN] * 3
-    assert actions(saved(command="other", is_finished=True), choice=RunChoice.RESUME) == [CONTINUE] * 3
-    assert actions(None, saved(command="other"), RunChoice.RESUME) == [RESTORE] * 3
+def decision(runs, resume=Resume.DEFAULT, choice=RunChoice.DEFAULT, launch_id="now", compare=changed_files):
+    setup = Setup(settings={"lr": "1"}, command="same")
+    request = Request(LaunchInfo(id=launch_id, choice=choice), resume, setup, "rows", changed_files=compare)
+    return decide(request, runs)
+
+
+def outcome(runs, *arguments, **options):
+    """Return the index of the run that continues, or else ``NEW`` or ``REFUSED``."""
+    result = decision(runs, *arguments, **options)
+    if result.refusal is not None:
+        return REFUSED
+    return NEW if result.run is None else runs.index(result.run)
+
+
+CASES = {  # the runs, latest first; the outcome by default; the outcome of a requested resume
+    "empty": ([], NEW, NEW),
+    "unfinished": ([saved()], 0, 0),
+    "finished": ([saved(is_finished=True)], NEW, 0),
+    "another command": ([saved(command="other")], NEW, 0),
+    "other settings": ([saved(lr="2")], NEW, 0),
+    "edited": ([saved(code="old")], REFUSED, 0),
+    "edited before the first step": ([saved(code="old", step=0)], NEW, 0),
+    "edited, and finished": ([saved(code="old", is_finished=True)], NEW, 0),
+    "edited, with other settings": ([saved(code="old", lr="2")], NEW, 0),
+    "another dataset": ([saved(data="other rows")], REFUSED, 0),
+    "set aside": ([saved(command="other"), saved(lr="2"), saved()], 2, 2),
+    "set aside, with other settings": ([saved(command="other"), saved(lr="2")], NEW, 1),
+    "set aside, and finished": ([saved(command="other"), saved(is_finished=True)], NEW, 0),
+    "a teammate's command": ([saved(command="other", commands=["other", "same"])], 0, 0),
+}
+
+
+@pytest.mark.parametrize(("runs", "by_default", "on_request"), CASES.values(), ids=CASES)
+def test_the_rule_and_its_overrides(runs, by_default, on_request):
+    assert outcome(runs) == outcome(runs, Resume.UNFINISHED) == by_default
+    assert outcome(runs, Resume.ALWAYS) == outcome(runs, Resume.FRAMEWORK) == on_request
+    assert outcome(runs, Resume.NEVER) == NEW
+    for resume in Resume:
+        assert outcome(runs, resume, RunChoice.RESUME) == on_request
+        assert outcome(runs, resume, RunChoice.NEW) == NEW
+
+
+def test_starting_over_replaces_only_the_commands_own_run():
+    runs = [saved(command="other"), saved(lr="2"), saved(code="old")]
+    assert decision(runs, choice=RunChoice.NEW).replaced == runs[2]
+    assert decision(runs[:2], choice=RunChoice.NEW).replaced is None
+
+
+def test_a_refusal_offers_to_resume_only_if_that_works():
+    edit, dataset = (decision([run]).refusal for run in (saved(code="old"), saved(data="other rows")))
+    assert "train.py has changed since step 10" in edit.reason
+    assert "the dataset (from other rows to rows)" in dataset.reason
+    assert (edit.can_resume, dataset.can_resume) == (True, False)
+
+
+def test_code_that_cannot_be_compared_needs_an_explicit_choice():
+    assert outcome([saved()], compare=None) == REFUSED
+    assert outcome([saved()], Resume.UNFINISHED, compare=None) == 0
+    assert outcome([saved(is_finished=True)], compare=None) == NEW
 
 
 @pytest.mark.parametrize("choice", RunChoice)
-@pytest.mark.parametrize("own", [saved("now"), saved("now+0"), saved("now", number=2, began_in="now/1")])
-def test_a_restart_continues_what_its_launch_has_begun(own, choice):
-    assert actions(own, choice=choice) == [CONTINUE] * 3
+@pytest.mark.parametrize("resume", Resume)
+def test_a_restart_continues_what_its_launch_has_begun(choice, resume):
+    ways = [{"launch": "now"}, {"launch": "now+0"}, {"began_in": "now/1"}, {"trainings": ["now/1"]}]
+    for fields in ways:
+        assert outcome([saved(code="old", is_finished=True, **fields)], resume, choice, compare=None) == 0
 
 
-@pytest.mark.parametrize("choice", RunChoice)
-def test_another_training_of_the_launch_gets_the_default(choice):
-    assert actions(saved("now", number=2), choice=choice)[:2] == [CONTINUE, BEGIN]
+def test_another_training_of_the_launch_is_not_a_restart():
+    assert outcome([saved("now", number=2, earlier_loops=1)]) == NEW
 
 
 def test_processes_without_a_launcher_are_not_one_launch():
-    assert actions(saved(""), launch_id="")[1] is BEGIN
+    assert outcome([saved("", code="old")], launch_id="") == REFUSED
 
 
 class Members:
@@ -124,13 +159,3 @@ def test_machines_that_are_started_by_hand_join_a_new_run():
     assert team.merge(running, team.member("b/1", is_new=True, weights="b"))
     resumed = [team.member(launch, weights="a", run=OLD_WITH_NEW) for launch in ("a/1", "b/1")]
     assert team.merge(*resumed)
-
-
-def test_resume_warns_if_there_is_nothing_to_resume(tmp_path):
-    def warnings(**options):
-        launch = LaunchInfo(id="now", **options)
-        return DirectoryChoice(tmp_path / "mistyped", launch, Default.RESUME, Setup(), set()).warnings()
-
-    [message] = warnings(choice=RunChoice.RESUME)
-    assert "There is no checkpoint in" in message.text
-    assert warnings() == []

@@ -9,13 +9,12 @@ import sys
 import pytest
 from support.running.waiting import DEADLINE_S, wait_until
 
-from frogzmq.fabric.store.checkpoints import PREVIOUS_SUFFIX
-from frogzmq.team.state.checkpoint.resume import read_saved_run
+from frogzmq.fabric.store.runs import list_runs
 
 pytestmark = pytest.mark.integration
 
 SCRIPT = """
-import os, pathlib, time, torch, frogzmq
+import os, pathlib, sys, time, torch, frogzmq
 from tqdm import tqdm
 
 def wait_for(condition):
@@ -27,7 +26,7 @@ model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 checkpoint = frogzmq.Checkpoint("checkpoint", steps=4)
-team = frogzmq.Team(model, optimizer, checkpoint=checkpoint, resume=os.environ.get("RESUME", "unfinished"))
+team = frogzmq.Team(model, optimizer, checkpoint=checkpoint, resume=os.environ.get("RESUME"))
 bar = tqdm(team.batches(torch.ones(40, 1), global_batch_size=4))
 for x in bar:
     team.backward(-model(x).mean())
@@ -45,6 +44,7 @@ print(f"weight {model.weight.item():.0f}")
 if case == "first":
     wait_for(pathlib.Path("fail").exists)
     {}["typo"]
+exec(os.environ.get("ENDING", ""))
 """
 
 
@@ -72,7 +72,7 @@ def test_a_bar_in_a_variable_adds_no_traceback(start, tmp_path, case):
     assert "Exception ignored" not in output
     assert "Lost the connection" not in output
     assert ("has not saved steps 5 to 7" in output) == (case == "break")
-    assert not read_saved_run(tmp_path / "checkpoint").record.is_finished
+    assert not list_runs(tmp_path / "checkpoint")[0].record.is_finished
 
 
 def test_two_processes_share_a_directory_and_the_leader_fails_after_the_loop(start, tmp_path):
@@ -82,12 +82,32 @@ def test_two_processes_share_a_directory_and_the_leader_fails_after_the_loop(sta
     second = start("second", RESUME="never")
     assert "weight 10" in second.communicate(timeout=DEADLINE_S)[0]
     assert second.returncode == 0
-    assert read_saved_run(directory, PREVIOUS_SUFFIX) is None
+    assert len(list_runs(directory)) == 1
     (tmp_path / "fail").touch()
     assert "KeyError" in first.communicate(timeout=DEADLINE_S)[0]
-    assert not read_saved_run(directory).record.is_finished
+    assert not list_runs(directory)[0].record.is_finished
 
     output = start("fixed").communicate(timeout=DEADLINE_S)[0]
     assert "Loaded the checkpoint for step 10" in output
     assert "weight 10" in output
-    assert read_saved_run(directory).record.is_finished
+    assert list_runs(directory)[0].record.is_finished
+
+
+@pytest.mark.parametrize(
+    ("ending", "code"),
+    [
+        ("sys.exit(1)", 1),
+        ("raise SystemExit(3)", 3),
+        ("exit(1)", 1),
+        ("sys.exit('No model was saved.')", 1),
+        ("sys.exit()", 0),
+        ("try: sys.exit(1)\nexcept SystemExit as error: assert error.code == 1", 0),
+    ],
+    ids=["sys.exit", "raise", "exit", "message", "success", "caught"],
+)
+def test_a_run_has_finished_only_if_its_script_exits_with_0(start, tmp_path, ending, code):
+    process = start("complete", ENDING=ending)
+    assert "weight 10" in process.communicate(timeout=DEADLINE_S)[0]
+    assert process.returncode == code
+    [run] = list_runs(tmp_path / "checkpoint")
+    assert run.record.is_finished == (code == 0)

@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler as lrs
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import METADATA_KEY, Position
 from frogzmq.team.protocol import setups
-from frogzmq.team.setup.fields import config_changes, config_settings
+from frogzmq.team.setup.fields import config_settings
 from frogzmq.team.state.checkpoint.resume import seal
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
@@ -215,19 +215,19 @@ def test_different_configs_differ_in_a_shared_field():
     assert all(differences(a, b) for index, a in enumerate(fields) for b in fields[:index])
 
 
-def test_config_changes_list_both_values():
+def test_any_change_of_a_config_is_a_change_of_settings():
     def changes(*configs):
-        return config_changes(*(setups.make_setup(config_settings(each), {}, 0).settings for each in configs))
+        return setups.changed_settings(*(setups.make_setup(config_settings(each), {}, 0) for each in configs))
 
-    assert changes(None, None) == {}
-    assert changes({"a": 1}, None) == {"config.a": ("1", "not set")}
-    assert changes("a", {"b": {}}) == {"config": ("'a'", "not set"), "config.b": ("not set", "{}")}
-    for value in (1, "x" * 200):  # with too many fields, one that is not listed may still be set
+    assert changes(None, None) == []
+    assert changes({"a": 1}, {"a": 2}) == ["config.a was 2, and is now 1"]
+    assert changes({"a": 1}, None)
+    assert changes({"a": 1}, {"a": 1, "b": 1})
+    for value in (1, "x" * 200):  # too many fields to list
         large = {f"key{index:03}": value for index in range(500)}
+        assert changes(large, large) == []
         assert changes(large, large | {"key499": 0})
-        found = changes(large, large | {"key000": 0, "a": 0})
-        assert found["config.key000"] == (repr(value), "0")
-        assert not any("not set" in values for values in found.values())
+        assert changes(large, large | {"a": 0})
 
 
 def test_settings_that_exceed_a_heartbeat_raise_no_false_alarm():
@@ -236,12 +236,12 @@ def test_settings_that_exceed_a_heartbeat_raise_no_false_alarm():
     def setup(config, **more):
         return setups.make_setup(config_settings(config) | make().settings | more, {}, 0)
 
-    ours = setup(config, resume_settings="checkpoint")
+    ours = setup(config, whole_batches="False")
     assert "config.file189" not in ours.settings
-    assert setups.differences(ours, setup(config, resume_settings="checkpoint", nnodes="1:4")) == []
-    assert setups.differences(ours, setup(config, resume_settings="checkpoint", from_a_later_torch="1")) == []
-    assert setups.differences(ours, setup(config, resume_settings="script")) == [
-        "resume_settings is checkpoint here, but script there"
+    assert setups.differences(ours, setup(config, whole_batches="False", nnodes="1:4")) == []
+    assert setups.differences(ours, setup(config, whole_batches="False", from_a_later_torch="1")) == []
+    assert setups.differences(ours, setup(config, whole_batches="True")) == [
+        "whole_batches is False here, but True there"
     ]
     assert setups.differences(ours, setup(config | {"file189": ""}, nnodes="1:4"))
 
@@ -336,7 +336,7 @@ def test_resuming_with_changed_settings(schedule, metadata):
     if schedule in FUNCTIONS:
         assert lines == []
     else:
-        assert 'resume_settings="script"' in lines[0]
+        assert 'resume="always"' in lines[0]
         assert resume(make(schedule, 40), snapshot(kept)) == lines
         assert train(kept, 5) == train(first, 5)
 

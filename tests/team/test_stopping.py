@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -27,7 +29,7 @@ STOP_AT = 5
 
 def train(exchange, checkpoint, stops="", epochs=3, steps=None):
     """``stops`` is "before" or "after" the backward pass, or empty."""
-    trainer = Trainer(exchange, checkpoint=checkpoint)
+    trainer = Trainer(exchange, checkpoint=checkpoint, resume="always")
     team = trainer.team
     for batch in team.batches(ROWS, BATCH, epochs, steps=steps):
         if stops == "before" and team.step >= STOP_AT:
@@ -117,6 +119,20 @@ def test_a_request_to_stop_saves_a_checkpoint_from_which_the_run_resumes(scripte
     assert len(set(samples)) == len(samples) == result.step * BATCH
     if exchange == "exact":
         check_equals_single_process(result, steps)
+
+
+@pytest.mark.parametrize("exchange", ["exact", "diloco"])
+def test_a_stop_whose_checkpoint_cannot_be_written_fails(scripted, tmp_path, monkeypatch, exchange):
+    def fail(_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    (member,) = scripted.start(partial(train_until_stopped, exchange, tmp_path))
+    scripted.run_to(3)
+    monkeypatch.setattr(os, "fsync", fail)
+    scripted.request_stop()
+    scripted.finish()
+    assert member.error.startswith("ConfigError: The team was stopped, but this member has not saved")
+    assert "No space left on device" in member.error
 
 
 @pytest.mark.end_to_end

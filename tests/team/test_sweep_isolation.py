@@ -41,7 +41,7 @@ def make_team(*, diloco: bool = False, **options) -> tuple[Team, torch.optim.SGD
 
 def train(directory: Path, steps: int = 4, *, diloco: bool = False) -> int:
     """Return the number of steps that were left to take."""
-    team, optimizer = make_team(diloco=diloco, checkpoint=Checkpoint(directory, steps=1))
+    team, optimizer = make_team(diloco=diloco, checkpoint=Checkpoint(directory, steps=1), resume="always")
     count = 0
     for x in team.batches(torch.arange(16.0).reshape(8, 2) / 16, 2, steps=steps):
         team.backward(team.model(x).square().mean())

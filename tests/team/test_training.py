@@ -168,7 +168,7 @@ def test_team_resumes_from_the_newest_checkpoint_after_all_members_crash(
     team = run(scripted, old, new, bad)
     assert {min(steps_of(member)) for member in team} == {16}
     check_training(*team, before=steps_of(last))
-    (done,) = run(scripted, bad)
+    (done,) = run(scripted, replace(bad, team=bad.team | {"resume": "always"}))
     assert (steps_of(done), done.value) == ({}, team[0].value)
 
 
@@ -239,7 +239,7 @@ def test_slow_diloco_member_contributes_without_delaying_the_others(scripted: Sc
 
 
 def test_diloco_resumes_from_its_checkpoint(scripted: ScriptedTeam, tmp_path: Path) -> None:
-    script = replace(DILOCO, epochs=3, norm=True, team={"checkpoint": tmp_path})
+    script = replace(DILOCO, epochs=3, norm=True, team={"checkpoint": tmp_path, "resume": "always"})
     for each in (script, replace(script, seed=1), replace(script, epochs=5)):
         run(scripted, each)
     first, resumed, longer = scripted.all

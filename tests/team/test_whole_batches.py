@@ -278,7 +278,7 @@ def test_a_checkpoint_from_the_middle_of_a_batch_resumes(scripted, tmp_path):
     scripted.run_to(1)
     b.kill()
     scripted.finish(a)
-    (resumed,) = scripted.run(partial(train, epochs=1, team={"checkpoint": tmp_path}))
+    (resumed,) = scripted.run(partial(train, epochs=1, team={"checkpoint": tmp_path, "resume": "always"}))
     assert [batch for step in resumed.notes for batch in step.computed] == [[18, 19], *STOCK[5:]]
 
 
