@@ -12,7 +12,7 @@ import sys
 import time
 import warnings
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING:
     from frogzmq.algorithms.replica_sync import keep_in_sync
@@ -165,6 +165,16 @@ def _torchrun_handler() -> Any:
     return FrogRendezvous
 
 
+def _exit(status: object = None, /) -> NoReturn:
+    raise status if isinstance(status, SystemExit) else SystemExit(status)
+
+
+def _reveal_exit_codes() -> None:
+    """Let ``sys.exit`` create its exception, as it does from Python 3.12 on, for ``team.launch.exits``."""
+    if sys.version_info < (3, 12) and getattr(sys.exit, "__module__", "") == "sys":
+        sys.exit = _exit
+
+
 def _autoload() -> None:
     """Register the backend at the end of ``import torch``. Never raises, as that would fail the import."""
     # Read the environment directly: `config` imports pydantic, which would slow down every `import torch`.
@@ -172,6 +182,7 @@ def _autoload() -> None:
     if environ.get("FROGZMQ_AUTOLOAD") == "0":
         return
     try:
+        _reveal_exit_codes()  # now, because `sys.exit(main())` looks that up before `main` creates a team
         if environ.get("FROGZMQ_AS_GLOO"):
             install()
         else:

@@ -23,6 +23,7 @@ import frogzmq
 from frogzmq.fabric.client.launches import LaunchInfo
 from frogzmq.fabric.config import LAUNCH_VARIABLE
 from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fleet.local.trainings import Trainings
 from frogzmq.team.launch import process
 
 STEPS = 8
@@ -110,17 +111,21 @@ class Project:
     def _files(self):
         return {path: path.read_bytes() for path in self._directory.rglob("*") if path.is_file()}
 
-    def _start(self, team, seed, choice=RunChoice.DEFAULT, *, fails=False):
+    def _start(self, team, seed, choice, *, fails=False):
+        """Start the script with `python`, or with the launcher that an option needs. Return both."""
+        launcher = None
         self._monkeypatch.setattr(sys, "argv", ["train.py", str(seed)])
         if choice is RunChoice.DEFAULT:
             self._monkeypatch.delenv(LAUNCH_VARIABLE, raising=False)
         else:
-            launch = LaunchInfo(id=str(self._rng.random()), choice=choice)
-            self._monkeypatch.setenv(LAUNCH_VARIABLE, launch.model_dump_json())
+            journals = self._root / f".launch-{self._rng.random()}"
+            journals.mkdir()
+            launcher = Trainings(LaunchInfo(id=journals.name, choice=choice), journals)
+            self._monkeypatch.setenv(LAUNCH_VARIABLE, launcher.start(0)[LAUNCH_VARIABLE])
         [member] = team.start(
             partial(train, self._directory, seed, self.lr, self.version, fails), isolated=True
         )
-        return member
+        return member, launcher
 
     def launch(self, seed, choice, ending):
         key = seed, self.lr
@@ -129,7 +134,7 @@ class Project:
         steps, last_version = self.unfinished.get(key, ([], self.version))
         with scripted_team() as team:
             before = self._files()
-            member = self._start(team, seed, choice, fails=ending == "fail after the loop")
+            member, launcher = self._start(team, seed, choice, fails=ending == "fail after the loop")
             if choice is RunChoice.DEFAULT and last_version != self.version:
                 team.finish()
                 assert f"train.py has changed since step {len(steps)}" in member.error
@@ -142,9 +147,12 @@ class Project:
             reached = self._run(team, member, seed, len(steps), ending)
             assert member.notes[:1] == list(range(len(steps), STEPS))[:1]
             self.seen["restored"] += "Restored the run" in member.log
+        is_done = member.value is not None and reached == STEPS
+        if launcher is not None:
+            assert (launcher.conclude(int(member.value is None), for_worker=False) == 0) == is_done
         steps = steps + [self.version] * (reached - len(steps))
         self.unfinished[key] = steps, self.version
-        if member.value is not None and reached == STEPS:
+        if is_done:
             assert member.value == pytest.approx(uninterrupted(seed, self.lr, steps), rel=1e-12)
             del self.unfinished[key]
 
@@ -167,8 +175,11 @@ class Project:
         return reached
 
     def _launch_meanwhile(self, team, seed):
-        other = self._start(team, seed % 3 + 1, self._rng.choice(list(RunChoice)))
-        team.run_to(STEPS, other)
+        with self._monkeypatch.context() as patch:  # the first member exits with its own environment
+            self._monkeypatch, outer = patch, self._monkeypatch
+            other, _ = self._start(team, seed % 3 + 1, self._rng.choice(list(RunChoice)))
+            team.run_to(STEPS, other)
+            self._monkeypatch = outer
         assert "Another run is training in" in other.error
         self.seen["simultaneous"] += 1
 

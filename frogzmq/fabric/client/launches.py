@@ -64,7 +64,7 @@ class JournalEntry(BaseModel):
     report: TrainingReport
     is_leader: bool = False  #: Whether this process led when the loop ended.
     checkpoint: str = ""  #: The checkpoint's directory, if there is one.
-    lineage: str = ""  #: That of the state at the time of the report.
+    run_id: str = ""  #: As in a ``Position``.
     is_unsaved: bool = False  #: Whether its last checkpoint could not be written.
 
 

@@ -145,17 +145,18 @@ def finishing_marker(directory: Path, step: int) -> Path:
     return directory / f"step-{step:012}.finishing"
 
 
-def finish_run(directory: Path, step: int, lineage: str, *, is_leader: bool) -> None:
+def finish_run(directory: Path, step: int, run_id: str, *, is_leader: bool) -> None:
     """Record that a member's program has ended well, unless that of a leader with this directory has not."""
     if not directory.is_dir():
         return
     with CheckpointFiles(directory).editing():
         if is_leader:
             files.remove(finishing_marker(directory, step))
+        if finishing_marker(directory, step).exists():
+            return
         for run in list_runs(directory):
-            if run.position.lineage == lineage and not finishing_marker(directory, step).exists():
+            if (run.position.run_id, run.position.step) == (run_id, step):
                 CheckpointFiles(run.directory).mark_finished()
-                return
 
 
 class RunLock:

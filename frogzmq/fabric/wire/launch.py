@@ -404,6 +404,7 @@ class AssignmentStatus(StrEnum):
     DROPPED = "dropped"  #: It does not have the job, and will not run it.
     INTERRUPTED = "interrupted"  #: The attempt has ended through no fault of the script, as in a reboot.
     FAILED = "failed"  #: The attempt has failed.
+    REFUSED = "refused"  #: The script needs ``--new`` or ``--resume``, so a retry would not help.
     STOPPED = "stopped"  #: The job was stopped, or has ended and has no retries.
     FINISHED = "finished"  #: The attempt has finished.
 

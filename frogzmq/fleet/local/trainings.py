@@ -97,9 +97,7 @@ def _finish(entries: list[JournalEntry]) -> int:
     for entry in entries:
         try:
             if entry.checkpoint:
-                finish_run(
-                    Path(entry.checkpoint), entry.report.step, entry.lineage, is_leader=entry.is_leader
-                )
+                finish_run(Path(entry.checkpoint), entry.report.step, entry.run_id, is_leader=entry.is_leader)
         except FrogError as error:
             print_status(f"warning: This command will resume this run, although it has ended. {error}")
     return 0

@@ -8,6 +8,8 @@ import gc
 import sys
 from functools import cache
 
+import frogzmq
+
 _exit_codes: list[object] = []
 
 
@@ -28,6 +30,7 @@ def watch_exit_code() -> None:
     Wrapping ``sys.exit`` would miss ``raise SystemExit(1)``, and would count an exit that the script catches.
     In all cases, the interpreter finally reads the exception's ``code``, and only that read has no caller.
     """
+    frogzmq._reveal_exit_codes()
     stock = vars(SystemExit)["code"]
 
     def read(error: SystemExit) -> object:

@@ -40,7 +40,7 @@ class EndedLoop(NamedTuple):
 
     directory: Path
     step: int
-    lineage: str
+    run_id: str
     is_leader: bool
 
 
@@ -116,9 +116,9 @@ class ScriptProcess:
     def finish_runs(self) -> None:
         """Record that the script has ended well."""
         ended, self.ended = self.ended, []
-        for directory, step, lineage, is_leader in ended:
+        for directory, step, run_id, is_leader in ended:
             try:
-                finish_run(directory, step, lineage, is_leader=is_leader)
+                finish_run(directory, step, run_id, is_leader=is_leader)
             except FrogError as error:
                 logger.warning("The run in %s has finished, but counts as unfinished. %s", directory, error)
 

@@ -108,7 +108,7 @@ class Training:
             report=report,
             is_leader=self._is_leader,
             checkpoint=str(self._checkpoint or ""),
-            lineage=position.lineage,
+            run_id=position.run_id,
             is_unsaved=is_unsaved,
         )
         append_to_journal(Path(self._launch.journal), entry)

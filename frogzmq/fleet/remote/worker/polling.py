@@ -90,9 +90,10 @@ class Poller:
                 return launch.AssignmentStatus.FINISHED
             # The leader decides. If it fails or is lost, the next attempt can use this one's final state.
             return launch.AssignmentStatus.INTERRUPTED
-        was_refused = record.training is not None and record.training.refusal is not None
-        if record.stop is not None or record.has_timed_out or was_refused:  # a retry would not help
+        if record.stop is not None or record.has_timed_out:
             return launch.AssignmentStatus.STOPPED
+        if record.training is not None and record.training.refusal is not None:
+            return launch.AssignmentStatus.REFUSED
         if record.outcome is launch.JobState.FAILED and not record.is_interrupted:
             return launch.AssignmentStatus.FAILED
         # After a reboot, wait until this worker can claim the next attempt, because it has the output.

@@ -196,7 +196,7 @@ class DirectoryChoice:
 
     def describe(self) -> dict[str, Any]:
         """Return the fields that a checkpoint adds to its position."""
-        launch, setup = self._request.launch, self._request.setup
+        launch, setup, loaded = self._request.launch, self._request.setup, self.decision.run
         base = Path(".")
         with suppress(ValueError):  # it is outside the working directory
             base = self._project.digests.base.relative_to(Path(launch.directory).absolute())
@@ -209,13 +209,13 @@ class DirectoryChoice:
             trainings=self._trainings,
             recipe=self._project.recipe() | launch.shares,
             base=base.as_posix() if str(base).isprintable() else ".",
-            seed=launch.seed,
+            seed=loaded.record.seed if loaded and launch.seed is None else launch.seed,
         )
         return {"record": record, "latest_setup": setup}
 
     def end_loop(self, position: Position, *, is_leader: bool) -> None:
         """Note that the run has taken its last step. Call this before the final checkpoint is saved."""
-        self._process.ended.append(EndedLoop(self._directory, position.step, position.lineage, is_leader))
+        self._process.ended.append(EndedLoop(self._directory, position.step, position.run_id, is_leader))
         if is_leader:
             with suppress(OSError):  # the checkpoint reports a directory that cannot be written
                 finishing_marker(self._directory, position.step).touch()

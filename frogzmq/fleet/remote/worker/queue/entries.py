@@ -101,7 +101,8 @@ class Entry(BaseModel):
         return record.workers == workers and _is_interrupted(record)
 
     def confirmed(self, record: AssignmentRecord, worker: PeerId, status: AssignmentStatus) -> Entry:
-        outcome = JobState.STOPPED if record.attempt and status is AssignmentStatus.STOPPED else None
+        outcomes = {AssignmentStatus.STOPPED: JobState.STOPPED, AssignmentStatus.REFUSED: JobState.FAILED}
+        outcome = outcomes.get(status) if record.attempt else None
         record = record.model_copy(update={"receipts": {worker: status}})
         return self.merged(QueueProgress(assignments=[record], outcome=outcome))
 
