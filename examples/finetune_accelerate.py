@@ -1,10 +1,9 @@
 """Train an image classifier with Accelerate, on any number of machines that may fail or join.
 
 This is an ordinary Accelerate script, except that it creates a TeamAccelerator instead of an Accelerator.
-It needs scikit-learn for its images of digits. Start it in two terminals, and kill or restart either one::
+It needs scikit-learn for its images of digits. Run this in two terminals, and kill or restart either one::
 
-    python examples/finetune_accelerate.py --checkpoint runs/first
-    python examples/finetune_accelerate.py --checkpoint runs/second
+    python examples/finetune_accelerate.py --checkpoint runs/digits
 """
 
 import argparse
