@@ -3,6 +3,7 @@
 A program trains on the letter in ``data.txt`` and the number of its ``--variant``, which together are a
 *label* such as ``a1``. Each step adds 1 to the label's weight. ``read_model`` thus returns ``{"a1": STEPS}``
 for a complete run, and ``{"a1": 12, "b1": STEPS - 12}`` if it continued on other data after step 12.
+Other weights record how often, and in which step, each sample was used.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ STEPS = 150
 BATCH_SIZE = 4
 HELD_STEP = 12
 LABELS = ["a1", "a2", "b1", "b2"]
-NEW_RUN = "Starting a new run"
+NEW_RUN = "is set aside in"  # what a new run says about the earlier one
 
 _COMMON = f"""
 import argparse, json, os, sys, time, torch
@@ -40,11 +41,11 @@ args = parser.parse_args()
 probe, machine = Path(os.environ["PROBE"]), os.environ.get("MACHINE", "")
 
 def setting(name):
-    return json.loads((probe / "settings.json").read_text()).get(name)
+    return json.loads((probe / "settings").read_text()).get(name)
 
 def after_step(step):
     package = os.path.dirname(getattr(sys.modules.get("frogzmq"), "__file__", ""))
-    with open(probe / "steps.jsonl", "a") as file:
+    with open(probe / "steps", "a") as file:
         file.write(json.dumps([step, label, machine, os.getpid(), package]) + "\\n")
     if machine == setting("slow_machine"):
         time.sleep(1.5)
@@ -62,17 +63,19 @@ class Counter(torch.nn.Module):
         super().__init__()
         self.steps = torch.nn.Parameter(torch.zeros(len(LABELS)))
         self.uses = torch.nn.Parameter(torch.zeros(STEPS * BATCH_SIZE))
+        self.times = torch.nn.Parameter(torch.zeros(STEPS * BATCH_SIZE))
 
     def forward(self, x):
         if setting("step_raises"):
             raise RuntimeError("Out of memory in the first step")
-        return {"loss": -(self.steps[x[:, 0]] + BATCH_SIZE * self.uses[x[:, 1]]).mean()}
+        per_sample = self.uses[x[:, 1]] + self.steps.sum().detach() * self.times[x[:, 1]]
+        return {"loss": -(self.steps[x[:, 0]] + BATCH_SIZE * per_sample).mean()}
 """
 _MAIN = """
 for variant in args.variant:
     label = Path(args.data).read_text() + variant
     directory = Path(args.directory.format(variant=variant, date=time.strftime("%Y-%m-%d_%H-%M-%S")))
-    torch.manual_seed(0)
+    torch.manual_seed(5)
     train(torch.tensor([[LABELS.index(label), index] for index in range(STEPS * BATCH_SIZE)]))
 """
 _TEAM = """
@@ -81,7 +84,7 @@ import frogzmq
 def train(rows):
     model = Counter()
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
-    team = frogzmq.Team(model, optimizer, checkpoint=directory / "checkpoint")
+    team = frogzmq.Team(model, optimizer, checkpoint=directory / "checkpoint", config={"width": 1})
     for x in team.batches(rows, BATCH_SIZE, steps=STEPS):
         step = team.step + 1
         team.backward(model(x)["loss"])
@@ -89,6 +92,24 @@ def train(rows):
         optimizer.zero_grad()
         after_step(step)
     if team.is_leader and not team.is_paused:
+        save(model)
+"""
+_ACCELERATE = """
+from frogzmq.integrations.accelerate import TeamAccelerator
+
+def train(rows):
+    accelerator = TeamAccelerator(checkpoint=directory / "checkpoint", config={"width": 1}, cpu=True)
+    model = Counter()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    loader = torch.utils.data.DataLoader(rows, BATCH_SIZE, shuffle=True)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    for x in loader:
+        accelerator.backward(model(x)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+        after_step(accelerator.global_step)
+    accelerator.end_training()
+    if accelerator.is_main_process:
         save(model)
 """
 _TRAINER = """
@@ -103,7 +124,7 @@ def train(rows):
     arguments = TrainingArguments(
         str(directory), max_steps=STEPS, per_device_train_batch_size=BATCH_SIZE, optim="sgd", learning_rate=1,
         lr_scheduler_type="constant", max_grad_norm=0, save_steps=50, disable_tqdm=True, report_to=[],
-        use_cpu=True, **config
+        use_cpu=True, adam_beta1=0.9, **config
     )
     trainer = Trainer(Counter(), arguments, train_dataset=[{"x": x} for x in rows], callbacks=[Callback()])
     trainer.train(resume_from_checkpoint=args.from_checkpoint or None)
@@ -114,8 +135,9 @@ _LIGHTNING = """
 import lightning
 
 class Module(lightning.LightningModule):
-    def __init__(self):
+    def __init__(self, width):
         super().__init__()
+        self.save_hyperparameters()
         self.counter = Counter()
 
     def training_step(self, x, _):
@@ -132,7 +154,7 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=1)
 
 def train(rows):
-    module = Module()
+    module = Module(width=1)
     saver = lightning.pytorch.callbacks.ModelCheckpoint(directory, save_last=True, every_n_train_steps=10)
     trainer = lightning.Trainer(
         max_epochs=1, accelerator="cpu", logger=False, enable_progress_bar=False, enable_model_summary=False,
@@ -144,11 +166,15 @@ def train(rows):
         save(module.counter)
 """
 _IMPORT_PREPARE = "from frogzmq.integrations.transformers import prepare_trainer\n"
+_IMPORT_STRATEGY = "from frogzmq.integrations.lightning import TeamStrategy\n"
+_STRATEGY = 'strategy=TeamStrategy(whole_batches=True, checkpoint=directory / "checkpoint"), devices=1, '
 
 TEAM = _COMMON + _TEAM + _MAIN
+ACCELERATE = _COMMON + _ACCELERATE + _MAIN
 TRAINER = _COMMON + _TRAINER + _MAIN  # for --team
 LIGHTNING = _COMMON + _LIGHTNING + _MAIN  # for --team
 PREPARED_TRAINER = _IMPORT_PREPARE + TRAINER.replace("trainer.train(", "prepare_trainer(trainer).train(")
+TEAM_STRATEGY = _IMPORT_STRATEGY + LIGHTNING.replace("max_epochs=", f"{_STRATEGY}max_epochs=")
 
 
 class Step(NamedTuple):
@@ -168,7 +194,7 @@ class Probe:
         directory.mkdir()
         self.variables = {"PROBE": os.fspath(directory), "HF_HUB_OFFLINE": "1"}
         self._directory = directory
-        self._log = directory / "steps.jsonl"
+        self._log = directory / "steps"
         self._log.touch()
         self.set()
 
@@ -184,7 +210,7 @@ class Probe:
         """
         draft = self._directory / "draft"
         draft.write_text(json.dumps(settings))
-        draft.replace(self._directory / "settings.json")
+        draft.replace(self._directory / "settings")
 
     def steps(self) -> list[Step]:
         return [Step(*json.loads(line)) for line in self._log.read_text().split("\n")[:-1]]
@@ -232,12 +258,16 @@ def read_model(directory: Path) -> dict[str, float] | None:
     """Return the number of steps for each label that has any, or None if there is no model."""
     if not (directory / "model.pt").exists():
         return None
-    counts = [round(count, 2) for count in torch.load(directory / "model.pt")["steps"].tolist()]
+    counts = [round(count, 2) for count in read_weights(directory)["steps"].tolist()]
     return {label: count for label, count in zip(LABELS, counts, strict=True) if count}
+
+
+def read_weights(directory: Path) -> dict[str, torch.Tensor]:
+    return {name: weight.detach() for name, weight in torch.load(directory / "model.pt").items()}
 
 
 def assert_complete(directory: Path, label: str = "a1") -> None:
     """Check that the model has had all steps on this label, and has seen each sample exactly once."""
     assert read_model(directory) == {label: STEPS}
-    uses = torch.load(directory / "model.pt")["uses"].detach()
+    uses = read_weights(directory)["uses"]
     torch.testing.assert_close(uses, torch.ones_like(uses))
