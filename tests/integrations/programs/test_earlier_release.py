@@ -11,17 +11,21 @@ from contextlib import closing
 from importlib.util import find_spec
 
 import pytest
+import torch
 from support.frameworks.counting import (
+    ACCELERATE,
     LIGHTNING,
     NEW_RUN,
     PREPARED_TRAINER,
     STEPS,
     TEAM,
+    TEAM_STRATEGY,
     TRAINER,
     Probe,
     assert_complete,
     numbers,
     preempt,
+    read_weights,
     steps_after,
     write_project,
 )
@@ -39,20 +43,22 @@ pytestmark = [
     pytest.mark.skipif(not all(map(find_spec, ["transformers", "lightning"])), reason="needs the frameworks"),
 ]
 
-RELEASES = {"0.11": "d2636726", "0.12": "021a9f00"}
+RELEASES = {"0.11": "d2636726", "0.12": "021a9f00", "0.13": "927c0397"}
 RUN = ("run", "train.py")
 RUN_AS_TEAM = ("run", "--team", "train.py")
+YAML = ("--config", "config.yaml")
+UNFINISHED_TEAM = TEAM.replace("config={", 'resume="unfinished", config={')
 
 
 class Script(Launch):
     """A script that runs without a launcher, as under ``srun``."""
 
-    def __init__(self, runtime, directory, script, **variables):
+    def __init__(self, runtime, directory, *words, **variables):
         self._log = directory / f"launch-{len(list(directory.glob('launch-*.log')))}.log"
         env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(runtime), "OMP_NUM_THREADS": "1"} | variables
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, script], cwd=directory, env=env, stdout=log, stderr=subprocess.STDOUT
+                [sys.executable, *words], cwd=directory, env=env, stdout=log, stderr=subprocess.STDOUT
             )
 
 
@@ -170,7 +176,7 @@ def test_a_finished_run_of_a_program_is_not_resumed(old, new, tmp_path):
     (tmp_path / "data.txt").write_text("b")
     assert new.run(*RUN_AS_TEAM) == steps_after(0)
     assert_complete(tmp_path / "out", "b1")
-    assert f"{NEW_RUN}, because the one in {tmp_path}/out/_team has finished" in new.text
+    assert "because it has finished" in new.text
 
 
 @pytest.mark.table("trainers")
@@ -223,3 +229,63 @@ def test_a_stopped_run_with_a_record_resumes(old_source, old, new, tmp_path, pro
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
     assert "has changed" not in new.text
+
+
+@pytest.fixture
+def uninterrupted(old_source, old_runtime, tmp_path_factory, probe):
+    """Return a function that returns the weights of the earlier release's uninterrupted run."""
+
+    def train(program, command):
+        directory = tmp_path_factory.mktemp("oracle")
+        write_configured_project(directory, program)
+        Release(old_source, old_runtime, directory, probe).run(*command)
+        assert_complete(directory / "out")
+        return read_weights(directory / "out")
+
+    return train
+
+
+def write_configured_project(directory, program):
+    write_project(directory, program)
+    (directory / "config.yaml").write_text('{"logging_steps": 500}')
+
+
+@pytest.mark.table("trainers")
+@pytest.mark.parametrize("old_source", ["0.13"], indirect=True)
+@pytest.mark.parametrize(
+    ("program", "command"),
+    [
+        pytest.param(TEAM, (*RUN, *YAML), id="team"),
+        pytest.param(TEAM, ("train.py", *YAML), id="team-without-launcher"),
+        pytest.param(PREPARED_TRAINER, RUN, id="prepared-trainer"),
+        pytest.param(TRAINER, (*RUN_AS_TEAM, *YAML), id="trainer"),
+        pytest.param(LIGHTNING, RUN_AS_TEAM, id="lightning"),
+        pytest.param(ACCELERATE, RUN, id="accelerate"),
+        pytest.param(TEAM_STRATEGY, RUN, id="team-strategy"),
+    ],
+)
+def test_a_stopped_run_keeps_its_order_of_samples(old, new, uninterrupted, tmp_path, program, command):
+    write_configured_project(tmp_path, program)
+    step = old.run_and_stop(*command)
+    assert new.run(*command) == steps_after(step)
+    assert NEW_RUN not in new.text
+    torch.testing.assert_close(read_weights(tmp_path / "out"), uninterrupted(program, command))
+
+
+@pytest.mark.table("trainers")
+@pytest.mark.parametrize("old_source", ["0.13"], indirect=True)
+@pytest.mark.parametrize(
+    ("program", "command", "set_aside"),
+    [
+        pytest.param(UNFINISHED_TEAM, RUN, "out/checkpoint/step-*.previous", id="team"),
+        pytest.param(TRAINER, RUN_AS_TEAM, "out/_team.previous", id="trainer"),
+    ],
+)
+def test_a_run_that_was_set_aside_is_restored(old, new, uninterrupted, tmp_path, program, command, set_aside):
+    write_configured_project(tmp_path, program)
+    step = old.run_and_stop(*command)
+    assert old.run(*command, "--variant", "2") == steps_after(0)
+    assert any(tmp_path.glob(set_aside))
+    assert new.run(*command) == steps_after(step)
+    assert not any(tmp_path.glob(set_aside))
+    torch.testing.assert_close(read_weights(tmp_path / "out"), uninterrupted(program, command))
