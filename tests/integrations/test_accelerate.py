@@ -339,7 +339,7 @@ def test_adamw_in_bfloat16_survives_a_late_leader_and_the_loss_of_all_members(me
     assert resumed.value["lr"] == pytest.approx(expected["lr"])
     assert len(resumed.value["history"]) == EPOCHS
 
-    finished = run_alone(members, partial(script, checkpoint=checkpoint))
+    finished = run_alone(members, partial(script, checkpoint=checkpoint, resume="always"))
     assert not steps_of(members.all[-1])
     assert finished["weights"] == resumed.value["weights"]
 
@@ -418,6 +418,52 @@ def test_a_trigger_on_one_member_stops_all_but_an_exception_does_not(members, tm
     assert (tmp_path / "state" / "model.safetensors").exists()
 
 
+def exits_between_epochs(exit_code):
+    """Train for three epochs. With an ``exit_code``, exit after the first, as Hydra does after a crash."""
+    accelerator, model, optimizer, loader = create_regression()
+    for _ in range(3):
+        for (x,) in loader:
+            fit(accelerator, model, optimizer, x)
+            note((len(x), accelerator.team.size))
+        if exit_code:
+            sys.exit(exit_code)
+    accelerator.end_training()
+
+
+def test_a_member_that_exits_with_an_error_between_epochs_leaves_the_other_training(members):
+    failed, other = members.start(partial(exits_between_epochs, 1), partial(exits_between_epochs, None))
+    members.finish()
+    assert other.error is None
+    assert (failed.notes[-1][1], other.notes[-1][1]) == (2, 1)
+    assert sum(samples for samples, _ in failed.notes + other.notes) == 3 * 32
+
+
+def sample_orders(seeds):
+    from accelerate.utils import set_seed
+
+    from frogzmq.integrations.accelerate import TeamAccelerator
+
+    orders = []
+    for seed in seeds:
+        set_seed(seed)
+        accelerator, model = TeamAccelerator(), nn.Linear(1, 1)
+        loader = DataLoader(torch.arange(32.0).unsqueeze(1), batch_size=8, shuffle=True)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        orders.append([])
+        for x in loader:
+            orders[-1] += x.flatten().tolist()
+            fit(accelerator, model, optimizer, x)
+        accelerator.end_training()
+    return orders
+
+
+def test_set_seed_decides_the_order_of_samples(members):
+    first, other, repeated = run_alone(members, partial(sample_orders, [1, 2, 1]))
+    assert first == repeated != other
+    assert sorted(first) == sorted(other) == list(range(32))
+
+
 def skips_batches(directory):
     accelerator, model, optimizer, loader = create_regression(checkpoint=directory)
     used = 0
@@ -443,7 +489,9 @@ def pauses(directory):
 
 
 def continues(directory, loop_epochs, **options):
-    accelerator, model, optimizer, loader = create_regression(checkpoint=directory, **options)
+    accelerator, model, optimizer, loader = create_regression(
+        checkpoint=directory, resume="always", **options
+    )
     for epoch in range(loop_epochs):
         for (x,) in loader:
             fit(accelerator, model, optimizer, x)
@@ -482,7 +530,9 @@ def test_a_script_that_stops_in_a_skipped_epoch_does_not_end_the_run(members, tm
 def counts_its_steps(directory, crash_step=None, **options):
     """Like Transformers' ``no_trainer`` examples, this has its own counter and breaks only the inner loop."""
     checkpoint = frogzmq.Checkpoint(directory, steps=1)
-    accelerator, model, optimizer, loader = create_regression(checkpoint=checkpoint, **options)
+    accelerator, model, optimizer, loader = create_regression(
+        checkpoint=checkpoint, resume="always", **options
+    )
     completed_steps = 0
     for _ in range(4):
         for (x,) in loader:

@@ -207,7 +207,8 @@ def check_resuming(directory):
 
     for epochs in (1, 2):
         with logged_messages() as count:
-            average = train_with_average(TeamAccelerator(epochs=epochs, checkpoint=directory), epochs)
+            accelerator = TeamAccelerator(epochs=epochs, checkpoint=directory, resume="always")
+            average = train_with_average(accelerator, epochs)
         assert count("An EMA of the weights") == epochs - 1
     assert average == pytest.approx(train_with_average(Accelerator(), 2), abs=1e-6)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import runpy
 import sys
 from functools import partial
@@ -12,8 +13,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.frameworks.scripts import as_new_script
 from support.frameworks.tiny_llama import make_byte_tokenizer
 from support.peers.processes import ROOT
+
+from frogzmq.errors import ConfigError
 
 pytestmark = [
     pytest.mark.integration,
@@ -44,7 +48,8 @@ def run_example(options):
     """Return the example's trainer, or None if it refuses the options."""
     sys.argv = ["finetune_lora.py", "--model", "model", *options.split()]
     try:
-        return runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")["trainer"]
+        with as_new_script():
+            return runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")["trainer"]
     except SystemExit:
         return None
 
@@ -121,21 +126,20 @@ def train_as_earlier_releases_did():
 
 def resume_runs(directory):
     prepare(directory)
-    samples = train_as_earlier_releases_did()
-    assert run_example("text.txt --steps 3 --resume") is None
+    with as_new_script():
+        samples = train_as_earlier_releases_did()
+    with pytest.raises(ConfigError, match="Cannot resume from .* it was trained on"):
+        run_example("text.txt --steps 3 --resume")
     assert run_example("text.txt --steps 3 --resume --paragraphs").train_dataset["input_ids"][:] == samples
 
     run_example("text.txt --steps 1")
-    assert run_example("text.txt --steps 2 --resume --paragraphs") is None
-    Path("edited.txt").write_text(Path("text.txt").read_text().replace("Frog 7", "Toad 7"))
-    assert run_example("edited.txt --steps 2 --resume") is None
-    assert run_example("text.txt --steps 2 --resume").state.global_step == 2
+    with pytest.raises(ConfigError, match="Cannot resume from .* it was trained on"):
+        run_example("text.txt --steps 2 --resume --paragraphs")
+    trainer = run_example("text.txt --steps 2 --resume --learning-rate 0.5")
+    assert (trainer.state.global_step, trainer.lr_scheduler.base_lrs[0]) == (2, 0.5)
 
 
 @pytest.mark.table("data")
-def test_a_run_resumes_only_on_its_samples_and_the_error_names_the_option(members, tmp_path):
+def test_resume_needs_as_many_samples_as_before_and_applies_the_other_options(members, tmp_path):
     log = run_in_member(members, resume_runs, tmp_path)
-    assert log.count("To resume it, add --paragraphs.") == 1
-    assert log.count("began with other samples") == 2
-    assert all(f"Loaded the checkpoint for step {step}." in log for step in (2, 1))
-    assert "config has changed" not in log
+    assert re.findall(r"Loaded the checkpoint for step (\d+)", log) == ["2", "1"]

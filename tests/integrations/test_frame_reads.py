@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import inspect
 import re
+import subprocess
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -47,7 +49,25 @@ def test_every_read_of_a_frame_has_a_test_in_this_file(sources) -> None:
         "integrations/transformers/trainer.py": 1,
         "streaming/refusals.py": 1,
         "team/batches.py": 1,
+        "team/launch/exits.py": 1,
+        "team/launch/process.py": 1,  # reads only the user's own frames
     }
+
+
+@pytest.mark.integration
+@pytest.mark.cold_start
+@pytest.mark.parametrize(("statement", "has_failed"), [("pass", False), ("raise SystemExit(3)", True)])
+def test_only_the_interpreter_reads_an_exit_code_without_a_calling_frame(statement, has_failed) -> None:
+    script = f"""
+import atexit
+from frogzmq.team.launch import exits
+exits.watch_exit_code()
+atexit.register(lambda: print(exits.has_failed()))
+assert SystemExit(1).code == 1
+{statement}
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert done.stdout.strip() == str(has_failed), done.stderr
 
 
 def test_torch_has_the_local_variables_that_frogzmq_reads(sources) -> None:

@@ -197,6 +197,7 @@ def member(directory, delay_s=0.0, faults=None, *, adam=False, diloco=False, pat
     team_options = {"exchange": DiLoCo(module, every=3)} if diloco else {}
     if disk:
         team_options["checkpoint"] = frogzmq.Checkpoint(directory / disk / "team", steps=1)
+        team_options["resume"] = options.pop("resume", None)
     observer = make_observer(pl, Flags(directory), delay_s, faults)
     best = pl.callbacks.ModelCheckpoint(monitor="val_loss")
     stopping = pl.callbacks.EarlyStopping("val_loss", min_delta=9.0, patience=patience)
@@ -341,7 +342,7 @@ def test_training_resumes_after_all_members_were_killed(members, tmp_path):
         assert result["weights"] == pytest.approx(expected["weights"], abs=1e-4)
         assert (result["counters"], result["epochs_started"]) == ((3 * STEPS_PER_EPOCH, 3), 3)
 
-    (again,) = members.start(partial(run, disk="a"))  # a finished run stays finished
+    (again,) = members.start(partial(run, disk="a", resume="always"))  # it stays finished
     (result,) = values_of(members, again)
     assert not again.notes
     assert f"The run has already ended at step {3 * STEPS_PER_EPOCH}" in again.log
@@ -430,7 +431,7 @@ def lose_files(directory):
 
     def fit(*callbacks):
         best = pl.callbacks.ModelCheckpoint(directory / "models", monitor="val_loss", save_top_k=3)
-        strategy = TeamStrategy(checkpoint=directory / "team")
+        strategy = TeamStrategy(checkpoint=directory / "team", resume="always")
         options = BARE | {"enable_checkpointing": True, "callbacks": [best, *callbacks], "max_epochs": 3}
         trainer = pl.Trainer(strategy=strategy, **options)
         trainer.fit(make_module(), DataLoader(TRAIN, 32), DataLoader(VALIDATION, 8))

@@ -199,6 +199,7 @@ def run_cli_variants(directory):
     for epochs in (1, 2):  # the second run resumes, and finds the config.yaml of the first one
         _wait_for_others(1)
         own = [f"--trainer.strategy.checkpoint={os.getpid()}", f"--trainer.max_epochs={epochs}"]
+        own.append("--trainer.strategy.resume=always")
         result = run_cli("--config=team.yaml", *own, f"--trainer.strategy.job=file{epochs}")
     return [*results, result], run_cli("--trainer.logger=false", f"--trainer.default_root_dir={os.getpid()}")
 

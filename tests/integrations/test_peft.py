@@ -53,7 +53,8 @@ def logits(model: torch.nn.Module) -> list[float]:
 def train(base: Path, seed: int, directory: Path, mode: str, exchange: str) -> list[float]:
     model = load_qlora(base, seed)
     optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=0.01)
-    team = Team(model, optimizer, checkpoint=directory, frozen=mode, exchange=make_exchange(exchange, model))
+    options = {"checkpoint": directory, "resume": "always", "frozen": mode}
+    team = Team(model, optimizer, exchange=make_exchange(exchange, model), **options)
     shared_steps = []
     for x in team.batches(ROWS, 4, steps=ENDLESS):
         team.backward(model(x, labels=x).loss)

@@ -13,6 +13,8 @@ from support.frameworks.tiny_llama import make_trainer, outcome
 from support.team.loops import Flags
 from support.team.members import note, wait_for_members
 
+from frogzmq.fabric.store.runs import list_runs
+
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.torch,
@@ -68,7 +70,7 @@ def test_a_requeued_trainer_resumes_and_another_job_starts_a_new_run(members, tm
     requeued = run(members, train, tmp_path, JOB | {"SLURM_RESTART_COUNT": "1"})
     assert requeued.notes == [4, 5, 6]
     torch.testing.assert_close(requeued.value, stock.value)
-    assert not (tmp_path / "out/_team.previous").exists()
+    assert len(list_runs(tmp_path / "out/_team")) == 1
     assert run(members, train, tmp_path, JOB | {"SLURM_JOB_ID": "8"}).notes[0] == 1
 
 
@@ -77,7 +79,7 @@ def test_a_task_that_starts_after_the_end_loads_the_final_state(members, tmp_pat
     first, late = (run(members, train, tmp_path, task(n), save_strategy="no", job="digits") for n in (0, 1))
     assert late.notes == []
     assert torch.equal(late.value, first.value)
-    assert not (tmp_path / "out/_team.previous").exists()
+    assert len(list_runs(tmp_path / "out/_team")) == 1
 
 
 def wait_for_replacement(directory, trainer):
@@ -87,7 +89,7 @@ def wait_for_replacement(directory, trainer):
 
 def test_a_restarted_first_member_leaves_the_running_teams_checkpoint(members, tmp_path):
     (first,) = members.start(partial(train, tmp_path, {}, terminate), others=1)
-    members.collect_until(lambda: (tmp_path / "out/_team").exists() or list(tmp_path.glob("out/_run*")))
+    members.collect_until(lambda: list(tmp_path.glob("out/_team/_run*")))
     (second,) = members.start(partial(train, tmp_path, {}, partial(wait_for_replacement, tmp_path)), others=1)
     members.finish(first)
     (replacement,) = members.start(partial(train, tmp_path, {}), others=1)
@@ -95,7 +97,7 @@ def test_a_restarted_first_member_leaves_the_running_teams_checkpoint(members, t
     Flags(tmp_path).set("replaced")
     members.finish()
     assert torch.equal(replacement.value, second.value)
-    assert sorted(path.name for path in tmp_path.glob("out/_team*")) == ["_team"]
+    assert len(list_runs(tmp_path / "out/_team")) == 1
 
 
 def fit(directory, requeues_at=None, is_member=True):

@@ -140,7 +140,8 @@ def fit(directory, is_member):
     for hours in (2, 2, 4):
         seed_everything(0)
         module, data = BoringModel(), torch.utils.data.DataLoader(RandomDataset(32, 16), 8)
-        strategy = TeamStrategy(whole_batches=True, checkpoint=directory / "team") if is_member else "auto"
+        team_options = {"whole_batches": True, "checkpoint": directory / "team", "resume": "always"}
+        strategy = TeamStrategy(**team_options) if is_member else "auto"
         trainer = Trainer(strategy=strategy, max_time={"hours": hours}, **options)
         trainer.fit(module, data, ckpt_path=saved)
         note(trainer.global_step)

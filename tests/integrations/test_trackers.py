@@ -196,7 +196,7 @@ def train_repeatedly(script):
     first = script(steps=3, checkpoint="saved").run_id
     with patch.object(Team, "is_leader", True):
         second = script(step_down).run_id
-    script(checkpoint="saved")
+    script(checkpoint="saved", resume="always")
     if script is not with_accelerate:  # whose end_training() finishes the run
         assert (wandb.run.id, wandb.run.settings.resume) == (first, "allow")
     with patch.dict(os.environ, WANDB_RUN_ID="chosen"):

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.frameworks.scripts import as_new_script
 from support.frameworks.tiny_llama import (
     SGD,
     STEPS,
@@ -235,7 +236,7 @@ def test_early_stopping_restores_a_best_model_that_a_late_member_never_saved(mem
     assert torch.equal(first.value["weights"], late.value["weights"])
 
 
-def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, tmp_path):
+def test_a_run_resumes_after_all_members_were_killed_and_a_finished_one_does_not(members, tmp_path):
     arguments = SGD | {"save_strategy": "steps", "save_steps": 4, "save_total_limit": 1}
     arguments |= {"eval_strategy": "steps", "eval_steps": 12}
     members.start(*[partial(train_member, tmp_path / "a", dies_at=9, **arguments)] * 2)
@@ -259,7 +260,7 @@ def test_a_run_resumes_after_all_members_were_killed_and_only_if_asked(members, 
     (fresh,) = members.start(partial(train_member, tmp_path / "a", **arguments | {"max_steps": 2}))
     members.finish()
     assert list(steps_of(fresh)) == [1, 2]
-    assert "is now named _team.previous" in fresh.log
+    assert "because it has finished" in fresh.log
 
 
 @pytest.mark.soak
@@ -431,7 +432,8 @@ def test_a_line_of_a_sweep_needs_its_own_output_dir(members, tmp_path):
     assert "belongs to line rates:1" in other_line
 
 
-def resume_with_changes_on_a_worker(directory, is_finished=False):
+def resume_with_another_rate(directory, resume_from_checkpoint, options):
+    """Return the step and the learning rate of a first script and a second one, which take one step each."""
     from transformers import TrainerCallback
 
     from frogzmq.integrations.transformers import prepare_trainer
@@ -440,42 +442,42 @@ def resume_with_changes_on_a_worker(directory, is_finished=False):
         def on_step_end(self, args, state, control, **_):
             control.should_training_stop = control.should_save = True
 
-    (directory / "work").mkdir()
-    os.chdir(directory / "work")
-    os.environ["FROGZMQ_WORKER_JOB"] = str(directory)
-    for rate, resume in ((0.1, False), (0.2, True), (0.2, False)):
+    results = []
+    for rate, resume, team_options in ((0.1, None, {}), (0.2, resume_from_checkpoint, options)):
         trainer = make_trainer(
-            directory / "work" / "out", max_steps=6, learning_rate=rate, save_strategy="steps"
+            directory, max_steps=6, learning_rate=rate, lr_scheduler_type="constant", save_strategy="steps"
         )
-        if not is_finished:
-            trainer.add_callback(StopAfterOneStep())
-        prepare_trainer(trainer).train(resume_from_checkpoint=resume)
+        trainer.add_callback(StopAfterOneStep())
+        with as_new_script():
+            prepare_trainer(trainer, **team_options).train(resume_from_checkpoint=resume)
+        results.append((trainer.state.global_step, trainer.optimizer.param_groups[0]["lr"]))
+    return results
 
 
-def test_a_new_run_gets_no_warning_if_the_earlier_one_has_finished(members, tmp_path):
-    (member,) = members.start(partial(resume_with_changes_on_a_worker, tmp_path, is_finished=True))
+@pytest.mark.table("trainers", in_ci=["resume_from_checkpoint", "always"])
+@pytest.mark.parametrize(
+    ("resume", "options", "expected", "message"),
+    [
+        pytest.param(None, {}, (1, 0.2), "because it has finished", id="default"),
+        pytest.param(
+            True, {}, (2, 0.1), 'pass resume="always" to prepare_trainer().', id="resume_from_checkpoint"
+        ),
+        pytest.param(None, {"resume": "always"}, (2, 0.2), "Applied the script's settings", id="always"),
+        pytest.param(True, {"resume": "always"}, (2, 0.2), "Applied the script's settings", id="both"),
+    ],
+)
+def test_only_resume_from_checkpoint_keeps_the_old_rate(
+    members, tmp_path, resume, options, expected, message
+):
+    (member,) = members.start(partial(resume_with_another_rate, tmp_path, resume, options))
     members.finish()
-    succeeded(member)
-    assert "Starting a new run, because the one in out/_team has finished." in member.log
-    assert "Warning: Starting" not in member.log
-    assert (tmp_path / "work/out/_team.previous").is_dir()
-
-
-def test_advice_fits_a_trainers_user_on_the_launching_machine(members, tmp_path):
-    (member,) = members.start(partial(resume_with_changes_on_a_worker, tmp_path))
-    members.finish()
-    succeeded(member)
-    assert 'pass resume_settings="script" to prepare_trainer().' in member.log
-    assert "Warning: Starting a new run" in member.log
-    assert "on the launching machine, delete out/_team, rename _team.previous to _team" in member.log
-    assert str(tmp_path) not in member.log
+    assert succeeded(member) == [[(1, 0.1), expected]]
+    assert message in member.log
 
 
 def run_example(directory):
     """Run the example on a tiny model, resume it with more steps, and restart it as a worker does."""
     import runpy
-
-    from frogzmq.team.launch import training
 
     make_trainer(directory).model.save_pretrained(directory / "model")
     make_tokenizer().save_pretrained(directory / "model")
@@ -484,14 +486,14 @@ def run_example(directory):
     os.chdir(directory)
     sys.path.insert(0, str(ROOT / "examples"))
     # The third run stands for a job that was paused before it trained, so the checkpoint is not its own.
-    for options in ("--steps 2", "--steps 4 --resume", "--steps 1", "--steps 3"):
+    for options in ("--steps 2", "--steps 4 --resume", "--steps 3", "--steps 3"):
         arguments = options.split()
-        if options == "--steps 1":
+        if options == "--steps 3":
             os.environ |= {"FROGZMQ_WORKER_JOB": str(directory), "FROGZMQ_RESTARTED": "1"}
             os.environ["FROGZMQ_LAUNCH"] = '{"id": "job"}'
-        training._closed_trainings = 0  # as in a new process
         sys.argv = ["finetune_lora.py", "text.txt", "--model", "model", "--learning-rate", "2e-3", *arguments]
-        example = runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
+        with as_new_script():
+            example = runpy.run_path(str(ROOT / "examples" / "finetune_lora.py"), run_name="__main__")
         assert example["trainer"].args.learning_rate == 2e-3
 
 
@@ -501,6 +503,6 @@ def test_the_example_trains_prints_samples_and_resumes(members, tmp_path):
     members.finish()
     succeeded(member)
     assert (member.log.count("Before: w"), member.log.count("After: w")) == (4, 4)
-    assert re.findall(r"Loaded the checkpoint for step (\d+)", member.log) == ["2", "1"]
+    assert re.findall(r"Loaded the checkpoint for step (\d+)", member.log) == ["2", "3"]
     assert (tmp_path / "lora-run" / "checkpoint-3").is_dir()
     assert (tmp_path / "lora-run" / "adapter_model.safetensors").is_file()

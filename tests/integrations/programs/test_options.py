@@ -13,10 +13,12 @@ from frogzmq.base import advice
 from frogzmq.cli.main import app
 from frogzmq.fabric import config
 from frogzmq.fabric.client.script import main_script_digest
+from frogzmq.fabric.store.runs import StoredRun
 from frogzmq.fabric.wire.runs import CheckpointRecord
+from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.fleet.local import launcher
 from frogzmq.integrations.programs.hooks import HOOKS_VARIABLE, Hooks
-from frogzmq.team.state.checkpoint.decision import Action, Default, SavedRun, decide
+from frogzmq.team.state.checkpoint.decision import Request, Resume, has_command
 
 
 @pytest.fixture
@@ -125,16 +127,18 @@ def test_every_job_has_one_hash_seed_unless_the_user_sets_it(launched, monkeypat
 
 
 @pytest.mark.parametrize(
-    ("options", "action"),
-    [
-        ("--seed 0 --batches-per-step 1", Action.CONTINUE),
-        ("--seed 1", Action.BEGIN),
-        ("--batches-per-step 2", Action.BEGIN),
-    ],
+    ("options", "is_same"),
+    [("--seed 0 --batches-per-step 1", True), ("--seed 1", False), ("--batches-per-step 2", False)],
 )
-def test_another_seed_or_batch_is_another_run_and_team(launched, options, action):
+def test_another_seed_or_batch_is_another_team(launched, options, is_same):
+    first, second = (launched(f"--team {flags} train.py") for flags in ("", options))
+    assert (first.job == second.job) == is_same
+
+
+@pytest.mark.parametrize(("options", "is_same"), [("--seed 0", True), ("--seed 1", False)])
+def test_another_seed_is_another_command(launched, tmp_path, options, is_same):
     specs = [completed(launched(f"--team {flags} train.py")) for flags in ("", options)]
     first, second = map(launcher.describe_launch, specs)
-    saved = SavedRun(5, CheckpointRecord(command=first.command, seed=first.seed))
-    assert decide(second, Default.SAME_COMMAND, saved).action is action
-    assert (specs[0].job == specs[1].job) == (action is Action.CONTINUE)
+    record = CheckpointRecord(command=first.command, commands=[first.command], seed=first.seed)
+    run = StoredRun(tmp_path, [], Position(step=5, record=record))
+    assert has_command(run, Request(second, Resume.DEFAULT, Setup(command=second.command), "")) == is_same

@@ -1,4 +1,7 @@
-"""A second ``frogzmq run`` on one machine either resumes the earlier run or begins a new one, and says so."""
+"""A second ``frogzmq run`` on one machine resumes the earlier run, begins a new one, or is refused.
+
+``test_experiments.py`` has the main cases, for every front end.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,9 @@ from support.frameworks.counting import (
     write_project,
 )
 
+from frogzmq.fabric.store.runs import list_runs
+from frogzmq.fleet.commands import EXIT_ERROR, EXIT_INTERRUPTED
+
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.ecosystem,
@@ -34,7 +40,6 @@ import subprocess, sys
 for fold in "12":
     subprocess.run([sys.executable, "train.py", "--variant", fold, *sys.argv[1:]], check=True)
 """
-CHANGED = "although the following has changed: "
 
 
 class User:
@@ -54,7 +59,7 @@ class User:
         """End a command with ``frogzmq stop``, and return its last step."""
         launch = self._start_and_hold(words, {}, label)
         self._frogzmq("stop", job).finish()
-        step = self._finish(launch, 0)[-1]
+        step = self._finish(launch, EXIT_INTERRUPTED)[-1]
         assert step < STEPS
         assert f"The team was stopped at step {step}, before the end" in self.text
         return step
@@ -65,10 +70,6 @@ class User:
         step = preempt(launch)
         self._finish(launch, launch.process.returncode)
         return step
-
-    @property
-    def last_line(self):
-        return self.text.splitlines()[-1]
 
     def _start(self, words, variables):
         return self._frogzmq("run", *words, **self.probe.variables, **variables)
@@ -104,11 +105,10 @@ def test_a_program_that_crashed_after_train_loads_the_final_state_once_it_is_fix
     assert user.run("--team", "train.py", code=1) == steps_after(0)
     assert read_model(out) is None
     write_project(tmp_path, TRAINER)
-    assert user.run("--team", "train.py") == []
+    assert user.run("--team", "train.py", code=EXIT_ERROR) == []
+    assert f"train.py has changed since step {STEPS}" in user.text
+    assert user.run("--resume", "--team", "train.py") == []
     assert_complete(out)
-    assert "warning: No step was trained" in user.last_line
-    assert f"{CHANGED}train.py." in user.last_line
-    assert "--new" in user.last_line
 
 
 @pytest.mark.table("trainers")
@@ -141,32 +141,26 @@ def test_after_a_stop_in_the_second_fold_the_first_loads_its_final_state(user, t
     assert_complete(out / "fold-1", "a1")
     assert_complete(out / "fold-2", "a2")
     assert NEW_RUN not in user.text
-    assert CHANGED not in user.text
 
 
 @pytest.mark.table("trainers")
 def test_undoing_an_edit_of_the_config_restores_the_previous_run(user, tmp_path, out):
     write_project(tmp_path, TRAINER)
-    config = tmp_path / "config.json"
-    command = ("--team", "train.py", "--config", "config.json")
-    config.write_text('{"logging_steps": 500}')
+    config = tmp_path / "config.yaml"
+    command = ("--team", "train.py", "--config", "config.yaml")
+    config.write_text('{"adam_beta2": 0.9}')
     step = user.run_and_stop(*command)
 
-    config.write_text('{"logging_steps": 100}')
-    (tmp_path / "data.txt").write_text("b")  # so that the weights tell the two runs apart
-    user.run_and_stop(*command, label="b1")
+    config.write_text('{"adam_beta2": 0.8}')
+    user.run_and_stop(*command)
     assert user.steps[0].number == 1
-    [warning] = [line for line in user.text.splitlines() if NEW_RUN in line]
-    assert "config.json" in warning
-    assert "--resume" in warning
+    assert "adam_beta2 was 0.9, and is now 0.8" in user.text
 
-    config.write_text('{"logging_steps": 500}')
-    (tmp_path / "data.txt").write_text("a")
+    config.write_text('{"adam_beta2": 0.9}')
     assert user.run(*command) == steps_after(step)
     assert_complete(out)
-    assert "Restoring the run in" in user.text
-    assert CHANGED not in user.text
-    assert (out / "_team.previous").is_dir()
+    assert "Restored the run that was set aside" in user.text
+    assert [run.is_set_aside for run in list_runs(out / "_team")] == [False, True]
 
 
 @pytest.mark.table("trainers")
@@ -194,19 +188,20 @@ def test_a_lightning_program_that_asks_for_its_last_checkpoint_resumes(user, tmp
 
 
 # ------------------------------------------------------------------------------------ --new and --resume
-def test_a_team_warns_that_it_has_kept_the_earlier_model_and_trains_again_with_new(user, tmp_path, out):
+@pytest.mark.table("trainers")
+def test_edited_data_begins_a_new_run_after_a_finished_one_and_needs_a_choice_otherwise(user, tmp_path, out):
     write_project(tmp_path, TEAM)
     command = ("train.py", "--data", "data.txt")
     assert user.run(*command) == steps_after(0)
     (tmp_path / "data.txt").write_text("b")
-    assert user.run(*command) == []
-    assert_complete(out, "a1")
-    for words in (CHANGED, "data.txt", "warning: No step was trained", "--new"):
-        assert words in user.last_line
+    user.run_and_stop(*command, label="b1")
+    assert user.steps[0].number == 1
+    assert "because it has finished" in user.text
+    (tmp_path / "data.txt").write_text("a")
+    assert user.run(*command, code=1) == []
+    assert "data.txt, the training data have changed since step" in user.text
     assert user.run("--new", *command) == steps_after(0)
-    assert_complete(out, "b1")
-    assert f"{NEW_RUN}, because of --new" in user.text
-    assert CHANGED not in user.text
+    assert_complete(out)
 
 
 @pytest.mark.table("trainers")
@@ -217,21 +212,16 @@ def test_a_team_resumes_the_run_that_began_with_new_and_not_the_longer_one_befor
     assert user.steps[0].number == 1
     assert user.run("--resume", "train.py", "--variant", "2") == steps_after(step)
     assert_complete(out, "a2")
-    assert CHANGED not in user.text
 
 
 @pytest.mark.table("trainers")
-def test_resume_continues_a_prepared_trainer_whose_script_does_not_ask_for_that(user, tmp_path, out):
+def test_a_prepared_trainer_continues_by_its_command_and_with_resume_by_any_other(user, tmp_path, out):
     write_project(tmp_path, PREPARED_TRAINER)
-    user.run_and_stop("train.py")
+    first_step = user.run_and_stop("train.py")
     step = user.run_and_stop("train.py")
-    assert user.steps[0].number == 1
-    [warning] = [line for line in user.text.splitlines() if NEW_RUN in line]
-    assert "--resume" in warning
+    assert user.steps[0].number == first_step + 1
     assert user.run("--resume", "train.py", "--variant", "2") == steps_after(step)
     assert read_model(out) == {"a1": step, "a2": STEPS - step}
-    assert f"This launch continues an earlier run, {CHANGED}the arguments" in user.last_line
-    assert "--new" in user.last_line
 
 
 @pytest.mark.table("trainers")
@@ -246,7 +236,6 @@ def test_new_overrides_resume_from_checkpoint_and_the_new_run_can_be_resumed(use
     assert user.steps[0].number == 1
     assert user.run(*command) == steps_after(step)
     assert_complete(out, "a2")
-    assert CHANGED not in user.text
 
 
 @pytest.mark.table("trainers")
@@ -258,8 +247,7 @@ def test_under_slurm_new_applies_to_each_command_but_not_to_a_requeue(user, tmp_
     user.run_and_preempt(*command, **slurm)
     step = user.run_and_preempt(*command, **slurm)
     assert user.steps[0].number == 1
-    assert f"{NEW_RUN}, because of --new" in user.text
-    assert "To continue it" not in user.text
+    assert "because this launch starts over" in user.text
     assert user.run(*command, **slurm, SLURM_RESTART_COUNT="1") == steps_after(step)
     assert NEW_RUN not in user.text
     assert_complete(out)

@@ -97,7 +97,7 @@ def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished
     command = ("run", "--team", "--checkpoint", "out", "parent.py", "team")
     first = frogzmq(*command, HOLD_S="600")
     first.wait_for("holding")
-    assert "Another team on this machine" in frogzmq(*command[:4], "train.py", "other").finish(2)
+    assert "Another run is training in" in frogzmq(*command[:4], "train.py", "other").finish(2)
     first.process.send_signal(signal.SIGINT)
     text = first.finish(EXIT_INTERRUPTED)
     assert "The global batch is 8 samples (4 times gradient_accumulation_steps=2)" in text
@@ -105,8 +105,7 @@ def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished
     assert "Continuing the unfinished run" in frogzmq(*command).finish()
     assert_same_weights(tmp_path, "team", "stock")
     text = frogzmq(*command[:2], "--exchange", "diloco", *command[2:]).finish()
-    assert "Starting a new run" in text
-    assert "has finished" in text
+    assert "because it has finished" in text
     assert "joined at step 0" in text
 
 
@@ -119,10 +118,10 @@ def test_lightning_trains_on_two_members_and_resumes_after_a_stop(frogzmq, tmp_p
     first.wait_for("holding")
     first.wait_for("[1] holding")
     frogzmq("stop", "train.py").finish()
-    text = first.finish()
+    text = first.finish(EXIT_INTERRUPTED)
     assert "The global batch is 8 samples (4 times accumulate_grad_batches=2)" in text
     assert "The seed is 0" in text
-    assert "the program's next training run does not begin" in text
+    assert "the script's next training run does not begin" in text
     assert not (tmp_path / "team-1.pt").exists()
     assert "Continuing the unfinished run" in frogzmq("run", "--team", *command[-2:]).finish()
     for fold in range(2):
