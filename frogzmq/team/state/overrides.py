@@ -231,9 +231,9 @@ def _replay(
         _assign(group, "lr", lr)
         if replayable:
             group.setdefault("initial_lr", float(lr))
-    optimizer._opt_called = True  # otherwise torch warns that the scheduler steps before the optimizer
     remaining = {}
     for key, scheduler in replayable.items():
+        scheduler.optimizer._opt_called = True  # otherwise torch warns that the scheduler steps first
         _rewind(scheduler)
         remaining[key] = positions[key]
         if isinstance(scheduler, lr_scheduler.OneCycleLR):

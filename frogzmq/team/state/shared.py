@@ -142,10 +142,13 @@ class SharedState:
         return {name: part for name, part in self.parts.items() if isinstance(part, torch.amp.GradScaler)}
 
     def _schedulers_of(self, optimizer: Any) -> dict[str, Any]:
+        """Return the schedulers that write an optimizer's groups, which it shares with any wrapper."""
         return {
             name: part
             for name, part in self.parts.items()
-            if isinstance(part, LRScheduler) and getattr(part, "optimizer", None) is optimizer
+            if isinstance(part, LRScheduler)
+            and hasattr(part, "optimizer")
+            and part.optimizer.param_groups is optimizer.param_groups
         }
 
     def _all_schedulers_of(self, optimizer: Any) -> dict[str, Any]:
