@@ -41,7 +41,10 @@ def test_an_attached_launch_is_refused_by_its_script_until_it_has_an_option(worl
     world.edit(data=1, rate=0)
     result = world.launch()
     assert result.exit_code == 1
-    assert REFUSAL in result.lines[-1]
+    reason, to_resume, to_start_over = result.lines[-3:]
+    assert REFUSAL in reason
+    assert "--resume" in to_resume
+    assert "--new" in to_start_over
     assert world.launch(choice, queue=True).exit_code == 0
     assert world.seen["right model"] == (choice is RunChoice.NEW)
 

@@ -107,7 +107,7 @@ class Conclusion:
             code = outcomes[0].exit_code
         for job in jobs:
             for text in summary.closing_warnings(job, session.silent(job)):
-                self._display.say(text)
+                self._display.say(*text.split("\n"))
         require_same_protocol("Some output or results may be missing.", jobs, self._incomplete.values())
         if code and self._was_followed:
             return code
