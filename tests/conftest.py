@@ -20,6 +20,7 @@ from support.peers.processes import Fleet
 from support.ranks.pool import Pool
 from support.running import forked, portable
 
+from frogzmq.fabric.client import project_files
 from frogzmq.team.launch import process as script_process
 
 pytest_plugins = ["pytester", "support.running.retry", "support.running.tables", "support.running.tiers"]
@@ -226,9 +227,13 @@ def empty_script(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def own_script(monkeypatch: pytest.MonkeyPatch, empty_script: Path) -> None:
+def own_script(empty_script: Path) -> Iterator[None]:
     """Make each test a new script for the teams in this process, with a project that is not the checkout."""
-    monkeypatch.setattr(script_process, "_process", script_process.ScriptProcess(time.time()))
-    monkeypatch.setattr(script_process, "_script", lambda: empty_script)
-    # An xdist worker has no script, so its arguments would be ignored like those of a notebook.
-    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(empty_script), raising=False)
+    # Requesting `monkeypatch` here would undo a test's own patches only after all its other fixtures.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(script_process, "_process", script_process.ScriptProcess(time.time()))
+        patch.setattr(script_process, "_script", lambda: empty_script)
+        patch.setattr(project_files, "_INSTALLED", [*project_files._INSTALLED, Path(__file__).parents[1]])
+        # An xdist worker has no script, so its arguments would be ignored like those of a notebook.
+        patch.setattr(sys.modules["__main__"], "__file__", str(empty_script), raising=False)
+        yield

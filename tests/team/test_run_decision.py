@@ -54,6 +54,8 @@ CASES = {  # the runs, latest first; the outcome by default; the outcome of a re
     "edited before the first step": ([saved(code="old", step=0)], NEW, 0),
     "edited, and finished": ([saved(code="old", is_finished=True)], NEW, 0),
     "edited, with other settings": ([saved(code="old", lr="2")], NEW, 0),
+    "other settings in a file": ([saved(recipe={"config.json": "old"}, lr="2")], NEW, 0),
+    "settings that follow from the data": ([saved(recipe={"text.txt": "old"}, lr="2")], REFUSED, 0),
     "another dataset": ([saved(data="other rows")], REFUSED, 0),
     "set aside": ([saved(command="other"), saved(lr="2"), saved()], 2, 2),
     "set aside, with other settings": ([saved(command="other"), saved(lr="2")], NEW, 1),

@@ -58,7 +58,7 @@ def start(tmp_path, monkeypatch):
         return files
 
     yield start_script
-    for name in ("own_losses", "own_late_import"):
+    for name in ("own_losses", "own_late_import", "own_helpers"):
         sys.modules.pop(name, None)
 
 
@@ -100,6 +100,19 @@ def test_only_code_configuration_and_data_count(start):
         "own_losses.py",
         "train.py",
     ]
+
+
+@pytest.mark.parametrize(("directory", "counts"), [("common", True), (".cache/generated", False)])
+def test_a_module_from_another_directory_counts_unless_that_is_a_cache(
+    start, tmp_path, monkeypatch, directory, counts
+):
+    module = tmp_path / directory / "own_helpers.py"
+    module.parent.mkdir(parents=True)
+    module.touch()
+    monkeypatch.syspath_prepend(module.parent)
+    recipe = start(lambda: importlib.import_module("own_helpers")).recipe()
+    edit(module)
+    assert start().digests.changed(recipe) == ([module.as_posix()] if counts else [])
 
 
 def test_line_endings_do_not_count(start):

@@ -119,6 +119,7 @@ class ProjectFiles:
         self._named = named
         self._output = output
         self._modules = [script] if script else []
+        self._outside_modules: list[Path] = []  # such as those of `sys.path.append("..")`
         self._seen_modules: set[str] = set()
         self._others: list[Path] = []
 
@@ -148,14 +149,19 @@ class ProjectFiles:
             file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
             if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file):
                 path = Path(os.path.normpath(file))
-                if path.is_relative_to(self._root) and not is_installed(path):
+                if is_installed(path) or name.startswith("torch."):  # torch generates modules too
+                    continue
+                if path.is_relative_to(self._root):
                     self._modules.append(path)
+                elif not any(part.startswith(".") for part in path.parts):  # a cache is hidden
+                    self._outside_modules.append(path)
         return self._modules
 
     def recipe(self) -> dict[str, str]:
         """Return the digests of the script, of the modules that it has imported so far, and of the rest."""
         recipe = {}
-        for path in [*self._imported(), *self._others][: limits.RECORDED_FILES - limits.RECIPE_ENTRIES]:
+        paths = [*self._imported(), *self._others, *self._outside_modules]
+        for path in paths[: limits.RECORDED_FILES - limits.RECIPE_ENTRIES]:
             is_inside = path.is_relative_to(self._root)
             name = Path(os.path.relpath(path, self.digests.base) if is_inside else path).as_posix()
             if name.isprintable() and len(name) <= limits.NAME_CHARS and (digests := self.digests.of(name)):

@@ -137,7 +137,7 @@ def decide(request: Request, runs: Sequence[StoredRun], shown: str = "the direct
 def _has_other_data(request: Request, run: StoredRun) -> bool:
     """Return whether a run with steps had another number of samples, or other data files."""
     changed = request.changed_files(run.record.recipe) if request.changed_files else []
-    has_other_files = any(not name.endswith(CODE_SUFFIXES) for name in changed)
+    has_other_files = any(not name.endswith((*CODE_SUFFIXES, ".json")) for name in changed)  # or settings
     has_other_length = run.position.data.partition(" ")[0] != request.data.partition(" ")[0]
     return run.position.step > 0 and not _has_no_command(run) and (has_other_files or has_other_length)
 
