@@ -23,8 +23,9 @@ SOURCES = {
     "sampler": lambda: {"dataset": ROWS, "global_batch_size": BATCH, "sampler": RandomSampler(ROWS)},
     "batch sampler": lambda: {
         "dataset": ROWS,
-        "batch_sampler": BatchSampler(RandomSampler(ROWS), BATCH, False),
+        "batch_sampler": BatchSampler(RandomSampler(ROWS), BATCH // 3, False),
         "whole_batches": True,
+        "accumulation_steps": 3,
     },
     "stream": lambda: {"dataset": ShuffledStream(), "global_batch_size": BATCH},
 }
@@ -33,8 +34,11 @@ SOURCES = {
 def train(source, run_seed, exchange="exact", epochs=EPOCHS, checkpoint=None, **options):
     trainer = Trainer(exchange, checkpoint=checkpoint)
     torch.manual_seed(run_seed)
-    for batch in trainer.team.batches(**SOURCES[source](), epochs=epochs, **options):
-        trainer.train_on(batch)
+    for item in trainer.team.batches(**SOURCES[source](), epochs=epochs, **options):
+        for batch in item if source == "batch sampler" else [item]:
+            trainer.team.backward(trainer.loss(batch))
+            trainer.note_step(batch)
+        trainer.update()
 
 
 def batches_of(*members):

@@ -288,11 +288,12 @@ def test_script_comparison_ignores_line_endings(cluster: TwoMachines, tmp_path: 
         pytest.param(MEMBER, id="training", marks=[pytest.mark.torch, pytest.mark.soak]),
     ],
 )
-def test_team_members_warn_once_if_the_script_differs(
+def test_members_of_a_named_team_warn_once_if_the_script_differs(
     cluster: TwoMachines, tmp_path: Path, member: str
 ) -> None:
     texts = [member.replace("SCALE", "0.1"), "import time; time.sleep(1)" + member.replace("SCALE", "0.2")]
-    assert run_copies(cluster, tmp_path, "team.py", texts, "--nnodes", "2:8", "team.py") == [["b"], ["a"]]
+    options = ("--nnodes", "2:8", "--job", "named")
+    assert run_copies(cluster, tmp_path, "team.py", texts, *options, "team.py") == [["b"], ["a"]]
 
 
 def test_command_digest_covers_the_file_that_python_runs(

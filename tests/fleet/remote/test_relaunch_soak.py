@@ -274,7 +274,7 @@ def test_a_team_with_a_follower_is_stopped_and_resumed_on_other_data(open_lab):
     lab.launch()
     lab.fetch(1)
     assert lab.first_step is None
-    assert f"data.txt has changed since step {step}" in lab.text
+    assert f"data.txt, the training data have changed since step {step}" in lab.text
     assert "frogzmq run --resume --on all" in lab.text
     lab.train("--resume", slow_machine="c")
     lab.wait_for_follower("c")
