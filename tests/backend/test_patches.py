@@ -106,6 +106,7 @@ def test_importing_torch_changes_only_what_is_documented() -> None:
     installed, launched, repeated = map(json.loads, output.splitlines())
     registration = re.compile(r"\.(frogzmq|FROGZMQ|backend_list)\b")
     assert sorted(path for path in installed if not registration.search(path)) == [
+        *(["sys.exit", "sys.exit.__code__"] if sys.version_info < (3, 12) else []),
         "torch.distributed.rendezvous._create_c10d_store",
         "torch.distributed.rendezvous._create_c10d_store.__code__",
         "torch.distributed.rendezvous._env_rendezvous_handler.__code__",

@@ -39,7 +39,7 @@ for x in bar:
     if team.step == 6 and case == "first":
         checkpoint.wait()
         pathlib.Path("training").touch()
-        wait_for(lambda: len(team._loop.member.active_members()) == 2)
+        wait_for(lambda: len(team._loop.member._machine.roster.present()))
 print(f"weight {model.weight.item():.0f}")
 if case == "first":
     wait_for(pathlib.Path("fail").exists)
