@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 
 import pytest
 import torch
+from support.frameworks.scripts import as_new_script
 from support.frameworks.tiny_llama import make_trainer, outcome
 from support.team.loops import Flags
 from support.team.members import note, wait_for_members
@@ -100,6 +102,40 @@ def test_a_second_train_continues_after_early_stopping(members, tmp_path):
     for member in team:
         assert member.notes == stock.notes == [1, 2, 3, 4]
         torch.testing.assert_close(member.value, stock.value)
+
+
+def train_with_a_best_step(directory, rates):
+    """Run a script for each rate, of which the first is interrupted. Step 2 has the best score."""
+    from transformers import Trainer, TrainerCallback
+
+    from frogzmq.integrations.transformers import prepare_trainer
+
+    class Scored(Trainer):
+        def evaluate(self, *_, **__):
+            step = self.state.global_step
+            return {"eval_loss": abs(step - 2) + self.args.learning_rate}
+
+    class Interrupt(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 5:
+                raise KeyboardInterrupt
+
+    evaluation = {"eval_strategy": "steps", "eval_steps": 1, "load_best_model_at_end": True}
+    for number, rate in enumerate(rates):
+        trainer = make_trainer(directory, kind=Scored, **ARGUMENTS | evaluation | {"learning_rate": rate})
+        if number == 0 and len(rates) > 1:
+            trainer.add_callback(Interrupt)
+        with suppress(KeyboardInterrupt), as_new_script():
+            prepare_trainer(trainer).train()
+    return outcome(trainer)["weights"], trainer.state.best_model_checkpoint
+
+
+def test_a_resumed_run_ignores_the_best_checkpoint_of_another(members, tmp_path):
+    expected, path = run(members, train_with_a_best_step, tmp_path / "alone", [3e-3]).value
+    assert path.endswith("checkpoint-2")
+    resumed = run(members, train_with_a_best_step, tmp_path / "out", [3e-3, 0.1, 3e-3])
+    assert "Restored the run" in resumed.log
+    torch.testing.assert_close(resumed.value, (expected, None))
 
 
 def stop_team(trainer):

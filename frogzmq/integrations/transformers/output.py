@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import secrets
@@ -13,6 +14,7 @@ from typing import Any
 
 from filelock import FileLock, Timeout
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS, filter_repo_objects
+from transformers import TrainerState
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
@@ -29,6 +31,16 @@ logger = logging.getLogger(__name__)
 
 def _step_of(name: str) -> int:
     return int(name.rpartition("-")[2])
+
+
+def has_best_metric(state: TrainerState) -> bool:
+    """Return whether the state's ``best_model_checkpoint`` was saved with its ``best_metric``."""
+    if state.best_model_checkpoint is None:
+        return False
+    with suppress(OSError, ValueError):
+        saved = json.loads(Path(state.best_model_checkpoint, TRAINER_STATE_NAME).read_bytes())
+        return bool(saved.get("best_metric") == state.best_metric)
+    return False
 
 
 class OutputDirectory(RunDirectory):

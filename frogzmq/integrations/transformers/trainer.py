@@ -29,7 +29,7 @@ from frogzmq.integrations.transformers.devices import disable_data_parallel
 from frogzmq.integrations.transformers.evaluation import SharedEvaluation
 from frogzmq.integrations.transformers.loop import TrainerLoop
 from frogzmq.integrations.transformers.metrics import evaluation_scores, report_best_model
-from frogzmq.integrations.transformers.output import OutputDirectory
+from frogzmq.integrations.transformers.output import OutputDirectory, has_best_metric
 from frogzmq.integrations.transformers.progress import TrainerProgress
 from frogzmq.integrations.transformers.trackers import LeaderCallbackHandler
 from frogzmq.integrations.transformers.workload import Workload
@@ -184,7 +184,7 @@ class TeamTrainer(Trainer):
         super()._load_scaler(path)
         state.compute_steps(args, state.max_steps)  # members without this checkpoint use the script's too
         if args.load_best_model_at_end and state.best_model_checkpoint is not None:
-            self._load_best_model()
+            super()._load_best_model()
             self._team_progress.best_weights.remember()
             self._load_from_checkpoint(path)
         accumulation = args.gradient_accumulation_steps
@@ -203,6 +203,13 @@ class TeamTrainer(Trainer):
 
     def _load_scaler(self, checkpoint: str | None) -> None:
         """Wait for ``_import_checkpoint``, too."""
+
+    def _load_best_model(self) -> None:
+        """Prefer the team's copy, because runs with one ``output_dir`` overwrite each other's files."""
+        if self.team is not None and self._team_progress.best_weights.tensors:
+            self._team_progress.best_weights.restore()
+        else:
+            super()._load_best_model()
 
     def _run_epoch(
         self, *, model: Any, steps_in_epoch: int, ignore_keys_for_eval: Any, start_time: float, **_: Any
@@ -224,13 +231,15 @@ class TeamTrainer(Trainer):
         assert self._team_loop is not None
         self._team_loop.metrics.prepare_summary()
         self._team_loop = None
-        self._team_progress.best_weights.restore()
         if self._team_progress.best_weights.tensors:  # which may be from before this member joined
+            self._team_progress.best_weights.restore()
             report_best_model(self)
         pushes_checkpoints = self.args.push_to_hub and self.args.hub_strategy != "end"
         if pushes_checkpoints and self.args.save_strategy != "no" and not self._is_uploader:
             hub.log_skipped_upload(self.args.output_dir)
         with self._team_output.locked():
+            if not has_best_metric(self.state):  # another run has written that directory
+                self.state.best_model_checkpoint = None
             return super()._finalize_training(*args, **kwargs)
 
     def evaluation_loop(self, dataloader: Any, description: str, *args: Any, **kwargs: Any) -> Any:
