@@ -75,6 +75,14 @@ class Release:
         with self._start(words, variables) as launch:
             return self._finish(launch)
 
+    def resume_after_refusal(self, *words, **variables):
+        """Run a command whose unfinished run records no command, first as it is and then with --resume."""
+        self._probe.set()
+        with self._start(words, variables) as launch:
+            assert self._finish(launch, 1) == []
+        assert "its code cannot be compared" in self.text
+        return self.run(words[0], "--resume", *words[1:], **variables)
+
     def run_and_stop(self, *words):
         """End a command with ``frogzmq stop``, and return its last step."""
         self._probe.set(held_label="a1")
@@ -163,7 +171,8 @@ def test_the_same_command_resumes_a_stopped_run(old, new, tmp_path, program, com
     write_project(tmp_path, program)
     step = old.run_and_stop(*command)
     assert any(tmp_path.glob(checkpoint))
-    assert new.run(*command) == steps_after(step)
+    resume = new.run if "--team" in command else new.resume_after_refusal
+    assert resume(*command) == steps_after(step)
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
     assert "has changed" not in new.text
@@ -180,35 +189,24 @@ def test_a_finished_run_of_a_program_is_not_resumed(old, new, tmp_path):
 
 
 @pytest.mark.table("trainers")
-@pytest.mark.parametrize("command", [("train.py",), RUN], ids=["python", "launcher"])
-def test_a_requeued_slurm_job_resumes_with_a_plain_train(old, new, tmp_path, command):
+def test_a_requeued_slurm_job_resumes_on_request(old, new, tmp_path):
     write_project(tmp_path, PREPARED_TRAINER)
     slurm = {"SLURM_JOB_ID": "71", "XDG_STATE_HOME": os.fspath(tmp_path / "state")}
-    step = old.run_and_preempt(*command, **slurm)
+    step = old.run_and_preempt(*RUN, **slurm)
     assert any(tmp_path.glob("out/_team/slurm-71-*"))
-    assert new.run(*command, **slurm, SLURM_RESTART_COUNT="1") == steps_after(step)
+    assert new.resume_after_refusal(*RUN, **slurm, SLURM_RESTART_COUNT="1") == steps_after(step)
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
 
 
 @pytest.mark.table("trainers")
-def test_another_slurm_job_begins_a_new_run(old, new, tmp_path):
-    write_project(tmp_path, PREPARED_TRAINER)
-    state = {"XDG_STATE_HOME": os.fspath(tmp_path / "state")}
-    old.run_and_preempt("train.py", SLURM_JOB_ID="71", **state)
-    assert new.run("train.py", SLURM_JOB_ID="72", **state) == steps_after(0)
-    assert_complete(tmp_path / "out")
-    assert NEW_RUN in new.text
-
-
-@pytest.mark.table("trainers")
-def test_a_job_that_a_worker_restarts_resumes_with_a_plain_train(old, new, tmp_path):
+def test_a_job_that_a_worker_restarts_resumes_on_request(old, new, tmp_path):
     """The processes get a worker's variables, but there is no worker."""
     write_project(tmp_path, PREPARED_TRAINER)
     job = {WORKER_JOB_VARIABLE: os.fspath(tmp_path)}
     step = old.run_and_preempt(*RUN, **job)
     assert any(tmp_path.glob("trainer-*"))
-    assert new.run(*RUN, **job, **{RESTARTED_VARIABLE: "1"}) == steps_after(step)
+    assert new.resume_after_refusal(*RUN, **job, **{RESTARTED_VARIABLE: "1"}) == steps_after(step)
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
 
@@ -225,7 +223,8 @@ def test_a_stopped_run_with_a_record_resumes(old_source, old, new, tmp_path, pro
     step = old.run_and_stop(*command)
     assert '__version__ = "0.12.0"' in (old_source / "frogzmq/__init__.py").read_text()
     assert not any(tmp_path.rglob("_team/command"))
-    assert new.run(*command) == steps_after(step)
+    resume = new.run if "--team" in command else new.resume_after_refusal
+    assert resume(*command) == steps_after(step)
     assert_complete(tmp_path / "out")
     assert NEW_RUN not in new.text
     assert "has changed" not in new.text
