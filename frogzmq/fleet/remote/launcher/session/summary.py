@@ -90,16 +90,16 @@ def _describe_end(job: Job, machine: Machine) -> str:
 def closing_warnings(job: Job, silent: Collection[Machine] = ()) -> list[str]:
     """Return why a job's results may not be what was launched. ``silent`` machines may have run it."""
     warnings = []
+    line = f"Line {job.info.sweep.line}: " if job.info.sweep else ""
     if problem := _leader_problem(job, silent):
         warnings.append(
-            f"{problem}. Files that only the leader writes, such as the model, may be missing, damaged or "
-            "from an earlier run."
+            f"warning: {line}{problem}. Files that only the leader writes, such as the model, may be "
+            "missing, damaged or from an earlier run."
         )
     report = combine_reports(status.training for status in job.last_seen.values() if status.training)
     if report is not None and report.refusal is not None:
-        warnings.append(explain_refusal(report.refusal, sys.argv[1:]))
-    line = f"Line {job.info.sweep.line}: " if job.info.sweep else ""
-    return [f"warning: {line}{text}" for text in warnings]
+        warnings.append(line + explain_refusal(report.refusal, sys.argv[1:]))
+    return warnings
 
 
 def _leader_problem(job: Job, silent: Collection[Machine]) -> str:
