@@ -255,7 +255,7 @@ def test_a_run_resumes_after_all_members_were_killed_and_a_finished_one_does_not
             [e for e in each["history"] if "eval_loss" in e] for each in (result, reference)
         )
         assert last["eval_loss"] == pytest.approx(expected["eval_loss"], rel=0.05)  # the batches differ
-    assert "There is no checkpoint in" in resumed[1].log
+    assert "There is no run to resume in" in resumed[1].log
 
     (fresh,) = members.start(partial(train_member, tmp_path / "a", **arguments | {"max_steps": 2}))
     members.finish()

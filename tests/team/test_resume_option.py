@@ -29,7 +29,7 @@ from frogzmq.team.launch import process
 STEPS = 10
 
 
-def loop(directory, lr=1.0, *, ends=None, bias=False, job="train", **options):
+def loop(directory, lr=1.0, *, ends=None, bias=False, job="train", epochs=1, **options):
     """Add ``lr`` to a weight in each step. Return it, and the number of iterations.
 
     ``ends`` is how the loop ends in the fifth step.
@@ -40,7 +40,7 @@ def loop(directory, lr=1.0, *, ends=None, bias=False, job="train", **options):
     checkpoint = frogzmq.Checkpoint(directory, steps=2)
     team = frogzmq.Team(model, optimizer, checkpoint=checkpoint, job=job, **options)
     iterations = 0
-    for x in team.batches(torch.ones(4 * STEPS, 1), global_batch_size=4):
+    for x in team.batches(torch.ones(4 * STEPS, 1), global_batch_size=4, epochs=epochs):
         checkpoint.wait()
         team.backward(-model(x).mean())
         optimizer.step()
@@ -71,6 +71,7 @@ def script(tmp_path_factory, monkeypatch):
     path = tmp_path_factory.mktemp("project") / "train.py"
     path.write_text("version = 1")
     monkeypatch.setattr(process, "_script", lambda: path)
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)  # as without `python -m`
     return path
 
 
@@ -187,7 +188,7 @@ def test_the_option_resume_warns_if_there_is_nothing_to_resume(
 ):
     monkeypatch.setenv(LAUNCH_VARIABLE, LaunchInfo(id="now", choice=choice).model_dump_json())
     train(tmp_path / "mistyped", resume="always")
-    assert ("There is no checkpoint in" in caplog.text) == (choice == "resume")
+    assert ("There is no run to resume in" in caplog.text) == (choice == "resume")
 
 
 def test_a_checkpoint_without_a_command_resumes_only_on_request(in_process, tmp_path):
@@ -249,6 +250,14 @@ def test_the_first_fold_does_not_resume_a_later_one(in_process, tmp_path):
         loop(tmp_path, ends="break")
     with new_script():
         assert [loop(tmp_path), loop(tmp_path)] == [(10, 10), (10, 6)]
+
+
+def test_resume_extends_every_fold_of_a_finished_script(in_process, tmp_path, monkeypatch):
+    with new_script():
+        assert [loop(tmp_path, epochs=1) for _ in range(3)] == [(10, 10)] * 3
+    monkeypatch.setenv(LAUNCH_VARIABLE, LaunchInfo(id="later", choice="resume").model_dump_json())
+    with new_script():
+        assert [loop(tmp_path, epochs=2) for _ in range(3)] == [(20, 10)] * 3
 
 
 def three_folds(directories):

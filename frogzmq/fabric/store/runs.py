@@ -94,7 +94,8 @@ def switch_run(
 ) -> list[tuple[StoredRun, Path]]:
     """Set aside all ``runs`` but ``current``, which is restored. Use this within ``editing``.
 
-    The runs that are over replace the finished ones that were set aside before.
+    The runs that are over replace the finished ones that were set aside before. Those stay if a finished run
+    is being extended, because the script's later folds will be extended too.
 
     Returns:
         The runs that were moved aside or are now over, and their directories.
@@ -118,7 +119,8 @@ def switch_run(
         changed.append((run, target))
     if current is not None and not current.is_current_in(directory):
         _move(current, directory, directory)
-    if any(is_over(run) for run, _ in changed):
+    is_extending = current is not None and current.record.is_finished
+    if not is_extending and any(is_over(run) for run, _ in changed):
         for run in distinct:
             if run.is_set_aside and run.record.is_finished:
                 _remove(run, directory)

@@ -119,12 +119,15 @@ class DirectoryChoice:
         if run is not None and has_command(run, request):
             self._commands += run.record.commands
             self._process.has_resumed |= not is_finished(run)
+        elif run is not None and request.launch.choice is RunChoice.RESUME and run.record.commands:
+            text = f"This command has no unfinished run in {self._shown}, so it continues the latest run."
+            return [Log(f"{text} That one began with another command.", routine=True)]
         if self.decision.is_automatic:
             return [Log(f"Continuing the unfinished run of this command in {self._shown}.", routine=True)]
         is_expected = request.launch.choice is RunChoice.RESUME or request.resume is Resume.FRAMEWORK
         if run is None and is_expected and request.launch.choice is not RunChoice.NEW:
             without = "Training begins at step 0, unless another member has a state."
-            return [Log(f"There is no checkpoint in {self._shown}. {without}")]
+            return [Log(f"There is no run to resume in {self._shown}. {without}")]
         return []
 
     def refuse_other_stream(self, step: int) -> None:
@@ -179,6 +182,8 @@ class DirectoryChoice:
         if is_over:
             why = "it has finished" if is_finished(run) else "this launch starts over"
             return Log(f"{text}, because {why}. The next such run replaces it.", routine=True)
+        if any(loop.run_id == run.position.run_id for loop in self._process.ended):
+            return Log(f"{text}, because its loop has ended.", routine=True)
         why = "it is from another command or loop"
         if has_command(run, self._request) and (
             changes := changed_settings(self._request.setup, setup_of(run))
