@@ -170,7 +170,8 @@ def _describe_other_machines(
     running = [row.who.name for peer, row in rows.items() if ParticipantState.RUNNING in states[peer]]
     if running:
         return [
-            f"The job is already running on {list_some(running)}. New participants wait until it restarts."
+            f"The job is already running on {list_some(running)}. New participants wait until it restarts.",
+            "To run a separate job, give it another name with --job, or with torchrun's --rdzv-id.",
         ]
     idle = [peer for peer in neighbors if states.get(peer, set()).isdisjoint(ACTIVE_STATES)]
     absent = [machine.name for machine in map(peers.identity_of, idle) if machine is not None]
