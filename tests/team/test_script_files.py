@@ -14,7 +14,7 @@ from frogzmq.team.launch import process
 from frogzmq.team.launch.process import ScriptProcess
 
 FILES = {
-    "src/train.py": "open('prompts.jsonl'), open('metrics.csv', 'a')\n",
+    "src/train.py": "open('prompts.jsonl'), open('metrics.csv', 'a'), open('pyproject.toml'), 'saved.yaml'\n",
     "src/own_losses.py": "",
     "src/own_late_import.py": "",
     "src/plot.py": "",
@@ -133,7 +133,23 @@ def test_an_edit_of_a_module_while_the_script_starts_counts(start):
     assert start().digests.changed(recipe) == ["own_losses.py"]
 
 
-@pytest.mark.parametrize("name", ["out/hparams.yaml", "named.json"])
+def test_an_edit_of_the_configuration_while_the_script_starts_counts(start):
+    recipe = start(lambda: during_startup("pyproject.toml")).recipe()
+    assert start().digests.changed(recipe) == ["../pyproject.toml"]
+
+
+@pytest.mark.parametrize("name", ["logs/12-00/saved.yaml", "saved-12-00.yaml"])
+def test_a_configuration_that_a_start_saves_under_a_new_name_does_not_count(start, name):
+    def save():
+        Path(name).parent.mkdir(exist_ok=True)
+        edit(name)
+        during_startup(name)
+
+    recipe = start(save).recipe()
+    assert start().digests.changed(recipe) == []
+
+
+@pytest.mark.parametrize("name", ["out/hparams.yaml", "named.json", "pyproject.toml"])
 def test_a_file_that_each_start_writes_does_not_count(start, name):
     recipe = start(lambda: during_startup(name)).recipe()
     assert start(lambda: during_startup(name)).digests.changed(recipe) == []

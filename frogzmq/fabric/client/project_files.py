@@ -35,7 +35,9 @@ _MAX_SEARCHED_BYTES = 1 << 20  # of a file of code, for the names of data files
 _LIBRARY_DIRECTORIES = {"site-packages", "dist-packages", "node_modules"}
 _INSTALLED = [sysconfig.get_path("stdlib"), sysconfig.get_path("scripts"), str(Path(__file__).parents[2])]
 _TRACKER_DIRECTORIES = {"wandb", "mlruns", "lightning_logs", "outputs", "multirun"}
-_EDITED = "edited since the start"  # the digest of a module whose loaded version is unknown
+# These replace the digests of files that have changed while the script was starting.
+_EDITED = "edited since the start"  # a module, whose loaded version is unknown
+EDITED_OR_WRITTEN = "edited or written"  # a configuration, which counts as changed unless it is written again
 
 
 def is_installed(path: Path) -> bool:
@@ -79,9 +81,15 @@ class Digests:
         marker = _marker_of(path)
         if not os.path.isfile(path) or (marker and os.path.exists(marker)):
             return []
-        if self._since <= os.path.getmtime(path) <= time.time():  # any other file was written by this run
+        if self.is_fresh(path):  # any other file may have been written by this run
             return [_EDITED] if name.endswith(".py") else []
         return [digest_words([name, digest]) for digest in file_digests(Path(path))]
+
+    def is_fresh(self, path: str | Path) -> bool:
+        """Return whether a file has been modified since the process began."""
+        with suppress(OSError):
+            return self._since <= os.path.getmtime(path) <= time.time()
+        return False
 
     def changed(self, recipe: Mapping[str, str]) -> list[str]:
         """Return the files that differ from a recipe. A missing one rarely matters without another edit."""
@@ -122,6 +130,7 @@ class ProjectFiles:
         self._outside_modules: list[Path] = []  # such as those of `sys.path.append("..")`
         self._seen_modules: set[str] = set()
         self._others: list[Path] = []
+        self._edited: set[Path] = set()  # the configuration files whose loaded version is unknown
 
     def search(self, checkpoint: Path | None) -> None:
         """Find the configuration and data files. Other checkpoints than this one show where results are."""
@@ -139,9 +148,21 @@ class ProjectFiles:
             if path.suffix in DATA_SUFFIXES and (path.parent in inputs or os.fsencode(path.name) in text)
         ]
         self._others = [*named, *configuration, *data[:MAX_DATA_FILES]]
+        self._edited = {
+            path
+            for path in [*named, *configuration]
+            if path.suffix in CONFIGURATION_SUFFIXES
+            and self.digests.is_fresh(path)
+            and (path in named or self._is_input(path, text, found))
+        }
         self.recipe()  # reads the files now, before they can be edited
         for path in own_written_files():  # such as a log, which the script has opened before its loop
             self.digests.notice_write(path)
+
+    def _is_input(self, path: Path, code: bytes, found: list[Path]) -> bool:
+        """Return whether a fresh file is not one that a run saves under a new name or in a new directory."""
+        neighbors = [other for other in found if other.parent == path.parent]
+        return os.fsencode(path.name) in code and not all(map(self.digests.is_fresh, neighbors))
 
     def _imported(self) -> list[Path]:
         for name in sorted(sys.modules.copy().keys() - self._seen_modules):
@@ -164,13 +185,21 @@ class ProjectFiles:
         for path in paths[: limits.RECORDED_FILES - limits.RECIPE_ENTRIES]:
             is_inside = path.is_relative_to(self._root)
             name = Path(os.path.relpath(path, self.digests.base) if is_inside else path).as_posix()
-            if name.isprintable() and len(name) <= limits.NAME_CHARS and (digests := self.digests.of(name)):
+            if not name.isprintable() or len(name) > limits.NAME_CHARS:
+                continue
+            if digests := self.digests.of(name):
                 recipe[name] = digests[0]
+            elif path in self._edited:
+                recipe[name] = EDITED_OR_WRITTEN
         return recipe
 
     def describe_code(self) -> dict[str, str]:
         """Return the part of the recipe that members compare."""
-        code = [(name, digest) for name, digest in self.recipe().items() if name.endswith(CODE_SUFFIXES)]
+        code = [
+            (name, digest)
+            for name, digest in self.recipe().items()
+            if name.endswith(CODE_SUFFIXES) and digest != EDITED_OR_WRITTEN
+        ]
         return {name[-limits.RECIPE_NAME_CHARS :]: digest for name, digest in code[:MAX_COMPARED_FILES]}
 
 

@@ -13,7 +13,7 @@ from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client import recipes
 from frogzmq.fabric.client.launches import explain_refusal
-from frogzmq.fabric.client.project_files import CODE_SUFFIXES, Digests, describe_edit
+from frogzmq.fabric.client.project_files import CODE_SUFFIXES, EDITED_OR_WRITTEN, Digests, describe_edit
 from frogzmq.fabric.store.checkpoints import CheckpointFiles
 from frogzmq.fabric.store.runs import SET_ASIDE_DIRECTORY, StoredRun, list_runs, without_copies
 from frogzmq.fabric.wire.launch import JobSpec
@@ -72,7 +72,7 @@ def refuse_edited_run(root: Path, spec: JobSpec, paths: list[str]) -> None:
 
 
 def _changes(root: Path, run: StoredRun, spec: JobSpec) -> list[str]:
-    recipe = run.record.recipe
+    recipe = {name: digest for name, digest in run.record.recipe.items() if digest != EDITED_OR_WRITTEN}
     shares = [
         name for name in recipes.differences(recipe, spec.recipe) if name.startswith(recipes.SHARE_PREFIX)
     ]
