@@ -198,7 +198,8 @@ def run_sequence(root, monkeypatch, seed):
         project.save_script()
         project.launch(run_seed, RunChoice.DEFAULT, "finish")
     assert not project.unfinished
-    assert len(list(root.glob("out/checkpoint/set-aside/*"))) <= 1  # finished runs do not accumulate
+    # Runs do not accumulate. One launch can set aside a finished run, and replace another with --new.
+    assert len(list(root.glob("out/checkpoint/set-aside/*"))) <= 2
     return project.seen
 
 
