@@ -140,7 +140,7 @@ class TeamMember:
             )
             self._was_complete = self._stays_finished or is_complete(start.position)
             if checkpoint is not None and not self._was_complete:
-                checkpoint._require_room(plan.state_bytes)
+                checkpoint._require_space(plan.state_bytes)
             rules = Rules(
                 session.job,
                 is_complete,
@@ -161,7 +161,7 @@ class TeamMember:
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
         self._has_begun = False
-        self._look_around_at = session.now() + OTHER_TEAMS_INTERVAL_S
+        self._check_other_teams_at = session.now() + OTHER_TEAMS_INTERVAL_S
         self._logged_once: set[str] = set()
         self._retried_internal_error = False
         self.exchange_s = 0.0
@@ -216,9 +216,9 @@ class TeamMember:
         for message in self._choice.settle(position) if self._choice else ():
             self.log(message.text, routine=message.routine)
 
-    def _look_around(self) -> None:
+    def _check_other_teams(self) -> None:
         """Say how to join the teams that run this script with other arguments."""
-        self._look_around_at = self._session.now() + OTHER_TEAMS_INTERVAL_S
+        self._check_other_teams_at = self._session.now() + OTHER_TEAMS_INTERVAL_S
         if self._name is None or self._name.is_chosen or self.under_worker:
             return
         for name in self._session.similar_teams():
@@ -352,7 +352,7 @@ class TeamMember:
         if not self._has_begun:
             self._has_begun = True
             self._settle(reply.result.position if isinstance(reply, events.ReplayStep) else self.position)
-            self._look_around()
+            self._check_other_teams()
         if isinstance(reply, events.Finish):
             self.finishers = reply.members
             leader = reply.members[0]
@@ -444,8 +444,8 @@ class TeamMember:
             case events.SealState():
                 return events.StateSealed(self._handoff.call(lambda: seal(self.position, self._state.read())))
         assert isinstance(task, events.Wait)
-        if not self._has_begun and self._session.now() >= self._look_around_at:
-            self._look_around()
+        if not self._has_begun and self._session.now() >= self._check_other_teams_at:
+            self._check_other_teams()
         self._driver.heartbeat_arrived.wait(self._driver.timeouts.poll_interval_s)
         return events.WaitEnded()
 

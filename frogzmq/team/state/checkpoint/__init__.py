@@ -233,7 +233,7 @@ class Checkpoint:
         files = self._files if run.is_current_in(self.folder) else CheckpointFiles(run.directory)
         return self._start(lambda: _load_newest(files, run.paths[0].suffix))
 
-    def _require_room(self, nbytes: int) -> None:
+    def _require_space(self, nbytes: int) -> None:
         """Raise ``ConfigError`` unless a state of this size can be written."""
         if self.error:
             raise ConfigError(f"{self.error} Choose another checkpoint directory, or make this one writable.")
