@@ -308,10 +308,7 @@ class TrainingLoop(ABC):
     # ---------------------------------------------------------------------------------------- members
     @property
     def is_leader(self) -> bool:
-        member = self._member
-        if member is None or not (member.finishers or member.has_view):
-            return False
-        return member.rank_and_size()[0] == 0
+        return self._member is not None and self._member.is_leader
 
     def stop(self) -> None:
         member = self.member

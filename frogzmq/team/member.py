@@ -161,6 +161,7 @@ class TeamMember:
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
         self._has_begun = False
+        self._led_step: tuple[str, int] | None = None  # the current view and step, if this member leads
         self._check_other_teams_at = session.now() + OTHER_TEAMS_INTERVAL_S
         self._logged_once: set[str] = set()
         self._retried_internal_error = False
@@ -266,6 +267,13 @@ class TeamMember:
         return self._machine.view is not None
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this member leads. It still does in the last step, whose view a faster member may close."""
+        if self.finishers or self.has_view:
+            return self.rank_and_size()[0] == 0
+        return self._led_step in self.position.views and not self.results_to_replay
+
+    @property
     def is_computing(self) -> bool:
         """Whether the current step has begun, and its result has not been requested."""
         return self._machine.state == State.COMPUTING
@@ -360,8 +368,11 @@ class TeamMember:
             self._training.end(self.position, leader.who.peer, is_leader=is_leader, is_paused=is_paused)
             return None
         assert isinstance(reply, events.RunStep | events.ReplayStep)
+        self._led_step = None
         if isinstance(reply, events.RunStep):
             self._other_leader.observe(reply.view.members[0])
+            if reply.view.rank == 0:
+                self._led_step = reply.view.id, self.position.step + 1
         return reply
 
     def result(self, request: Request, exchange: ExchangeFunction) -> Content | None:

@@ -132,7 +132,7 @@ def check_model(project, output, arguments, batches):
     [score] = re.findall(r"best val_loss (\S+),", output)
     assert float(score) == pytest.approx(expected["best_loss"], abs=2e-4)
     assert len(project.batches()) == expected["epoch"] + 1 < 50, "Both have stopped early, in the same epoch."
-    last_loss = re.findall(rf"epoch {expected['epoch']}: loss (\S+),", output)[-1]  # the leader can change
+    last_loss = re.findall(rf"epoch {expected['epoch']}: loss (\S+),", output)[-1]
     assert float(last_loss) == pytest.approx(expected["total_loss"] / 1079, abs=2e-4)
 
 
