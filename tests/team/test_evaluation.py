@@ -15,7 +15,7 @@ from support.team.loops import (
     check_finished,
 )
 from support.team.members import crash, note
-from support.team.scripted import hold
+from support.team.scripted import current_member, hold
 from torch.utils.data import default_collate
 
 import frogzmq
@@ -119,6 +119,24 @@ def test_a_replaying_member_gets_the_values_that_drive_a_scheduler_and_early_sto
     assert first.notes == joiner.notes
     assert first.value == joiner.value
     assert first.value[1] == first.notes[-1][0] + 1 < 400
+
+
+def note_the_leader_of_the_last_step():
+    learner = Learner()
+    team = frogzmq.Team(learner.model, learner.optimizer)
+    for batch in team.batches(ROWS, BATCH, steps=3):
+        if team.step == 2 and team.is_leader:
+            current_member().lose_next_result()
+        team.backward(learner.loss(batch))
+        learner.optimizer.step()
+        learner.optimizer.zero_grad()
+        if team.step == 2:
+            note(team.is_leader)
+
+
+def test_the_last_step_has_a_leader_if_another_member_ends_it_first(scripted):
+    team = scripted.run(*[note_the_leader_of_the_last_step] * 2)
+    assert sorted(member.notes for member in team) == [[False], [True]]
 
 
 def evaluate_on_the_leader(exchange, step):
