@@ -168,14 +168,17 @@ class TeamMember:
         self.exchange_s = 0.0
         self.finishers: list[MemberInfo] = []
         self.on_publish: Callable[[], None] = lambda: None
+        self._start_driver()
+
+    def _start_driver(self) -> None:
         if self._stays_finished:
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
-        driver.start(self._on_tick, self._donor.answer)
+        self._driver.start(self._on_tick, self._donor.answer)
         self._log_start()
-        if checkpoint is not None:
-            checkpoint.on_error = session.report_checkpoint_error
+        if (checkpoint := self._checkpoint) is not None:
+            checkpoint.on_error = self._session.report_checkpoint_error
             if checkpoint.error:
-                session.report_checkpoint_error(checkpoint.error)
+                self._session.report_checkpoint_error(checkpoint.error)
 
     def _create_choice(
         self, checkpoint: Checkpoint, context: TeamContext, options: MemberOptions
