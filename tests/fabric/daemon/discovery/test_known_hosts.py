@@ -50,7 +50,7 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     frogzmq(two.runtime_dir, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
     one.wait_for(lambda status: status["peers"][0]["state"] in ("lost", "down"))
-    assert "denied on the remote machine" in str(one.peek()["peers"])
+    one.wait_for_log("denied on the remote machine")  # the status shows it only until the next attempt fails
     assert "denied" in frogzmq(two.runtime_dir, "peers")
     frogzmq(two.runtime_dir, "allow", "alpha")
     two.wait_for(lambda status: status["peers"] and status["peers"][0]["state"] == "up")
