@@ -161,7 +161,7 @@ class TeamMember:
         self._saved = start.position  # the position of the last checkpoint
         self._is_save_due = False
         self._has_begun = False
-        self._led_step: tuple[str, int] | None = None  # the current view and step, if this member leads
+        self._led_step: tuple[str, int] | None = None  # (view ID, step), if this member leads that step
         self._check_other_teams_at = session.now() + OTHER_TEAMS_INTERVAL_S
         self._logged_once: set[str] = set()
         self._retried_internal_error = False
@@ -271,7 +271,11 @@ class TeamMember:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads. It still does in the last step, whose view a faster member may close."""
+        """Whether this member is the leader.
+
+        A faster member may close the view before this one has finished the last step. The view's leader then
+        remains the leader, provided that the step was completed in that view.
+        """
         if self.finishers or self.has_view:
             return self.rank_and_size()[0] == 0
         return self._led_step in self.position.views and not self.results_to_replay
@@ -584,8 +588,8 @@ class TeamMember:
 
     def close(self, clean: bool, reason: str) -> None:
         """Leave the team, and wait for the checkpoint. If the run is over, save the final one."""
-        is_leader = bool(self.finishers or self.has_view) and self.rank_and_size()[0] == 0
-        if is_leader and self.stop_request != StopRequest.PAUSE and (text := self._other_leader.warning()):
+        is_paused = self.stop_request == StopRequest.PAUSE
+        if self.is_leader and not is_paused and (text := self._other_leader.warning()):
             self.log(text)
         with ExitStack() as stack:
             stack.callback(self._session.close)  # it keeps a temporary peer running for the checkpoint
