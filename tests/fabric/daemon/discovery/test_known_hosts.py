@@ -51,6 +51,7 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     two.wait_for(lambda status: not status["peers"])
     one.wait_for(lambda status: status["peers"][0]["state"] in ("lost", "down"))
     one.wait_for_log("denied on the remote machine")  # the status shows it only until the next attempt fails
+    one.wait_for(lambda status: "this machine's key is not allowed there" in str(status["peers"]))
     assert "denied" in frogzmq(two.runtime_dir, "peers")
     frogzmq(two.runtime_dir, "allow", "alpha")
     two.wait_for(lambda status: status["peers"] and status["peers"][0]["state"] == "up")
