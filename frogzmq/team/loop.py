@@ -74,6 +74,7 @@ class LoopPlan:
     steps: int | None
     settings: dict[str, str]
     has_own_seed: bool
+    broadcast_buffers: bool
     options: MemberOptions
     context: TeamContext
     initial: Position

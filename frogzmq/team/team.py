@@ -137,6 +137,10 @@ class Team:
         follow: Whether this member may become a *follower* if its link or its slowness costs the team more
             time than its work saves. No step waits for a follower. It replays the results, and works again
             when the team needs it. This does not change the global batches, and does not apply to DiLoCo.
+        broadcast_buffers: Whether the forward pass may change buffers from a member's own samples, as a
+            codebook or a queue does. As in DDP, all members then adopt one member's buffers in every step,
+            so the result differs from a single process's. By default, such a loop is refused, except for
+            normalization statistics and non-persistent buffers.
         **named: Like `more`, with the keyword as the checkpoint key.
 
     Attributes:
@@ -172,6 +176,7 @@ class Team:
         config: Any = None,
         frozen: Literal["share", "verify"] | None = None,
         follow: bool = True,
+        broadcast_buffers: bool = False,
         **named: Any,
     ) -> None:
         _check_options(alone, timeout, checkpoint, exchange)
@@ -189,6 +194,7 @@ class Team:
         _check_choice("resume", resume, "always", "never", "unfinished", None)
         _check_choice("frozen", frozen, "share", "verify")
         _check_choice("follow", follow, True, False)
+        _check_choice("broadcast_buffers", broadcast_buffers, True, False)
         if isinstance(exchange, OuterExchange) and (more or named):
             raise ConfigError(
                 "Team: With DiLoCo, each member steps at its own pace, so schedulers and other state cannot "
@@ -196,6 +202,7 @@ class Team:
                 "learning rate from team.step."
             )
         self._exchange = exchange
+        self._broadcast_buffers = broadcast_buffers
         self.model = model
         others = {"optimizer": optimizer} | {f"part{index}": part for index, part in enumerate(more, 3)}
         self._state = SharedState(model, others | named, verify_frozen=frozen == "verify")
@@ -363,6 +370,7 @@ class Team:
             | self._settings
             | self._state.base.start(),  # not earlier, because a script may load weights until now
             has_own_seed=seed is not None,
+            broadcast_buffers=self._broadcast_buffers,
             options=self._options,
             context=current_context(),
             initial=Position(step=step, epoch=epoch, pool=pool),
