@@ -12,6 +12,7 @@ _FLAGS = {
     "whole_batches=True": "--whole-batches",
     "whole_batches=False": "--split-batches",
     "follow=False": "--no-follow",
+    "broadcast_buffers=True": "--broadcast-buffers",
 }
 _uses_flags = False
 

@@ -118,6 +118,14 @@ NoFollow = Annotated[
     bool,
     typer.Option("--no-follow", help="With --team: let a member work even if it slows the team down."),
 ]
+BroadcastBuffers = Annotated[
+    bool,
+    typer.Option(
+        "--broadcast-buffers",
+        help="With --team: allow buffers that change from a member's own samples, such as a codebook. As "
+        "under DDP, all members get one member's values, which changes the result.",
+    ),
+]
 
 
 def read_hooks(team: bool, as_backend: bool, nnodes: str | None, flags: dict[str, Any]) -> Hooks | None:

@@ -127,7 +127,12 @@ class RunCommand(SectionedCommand):
             "--alone",
         ),
         "Train over slow links": ("--exchange", "--sync-every"),
-        "Divide a team's work": ("--whole-batches", "--batches-per-step", "--no-follow"),
+        "Divide a team's work": (
+            "--whole-batches",
+            "--batches-per-step",
+            "--broadcast-buffers",
+            "--no-follow",
+        ),
         "Queue jobs and sweeps": ("--queue", "--sweep", "--rerun", "--retries"),
         "Share workers with other jobs": ("--gpus", "--gpu-memory", "--time-limit"),
     }
@@ -205,6 +210,7 @@ def run(  # noqa: PLR0913  one parameter per option
     exchange: hook_options.Exchange = None,
     sync_every: hook_options.SyncEvery = None,
     whole_batches: hook_options.WholeBatches = None,
+    broadcast_buffers: hook_options.BroadcastBuffers = False,
     alone: hook_options.Alone = None,
     no_follow: hook_options.NoFollow = False,
     on: options.Workers = None,
@@ -251,7 +257,11 @@ def run(  # noqa: PLR0913  one parameter per option
     report_unknown_variables()
     flags: dict[str, object] = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every}
     flags |= {"alone": alone, "whole_batches": whole_batches, "follow": False if no_follow else None}
-    flags |= {"seed": seed, "batches_per_step": batches_per_step}
+    flags |= {
+        "seed": seed,
+        "batches_per_step": batches_per_step,
+        "broadcast_buffers": broadcast_buffers or None,
+    }
     flags |= {"checkpoint_interval": options.read_duration("--checkpoint-interval", checkpoint_interval)}
     hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
     choice = options.read_choice(new=new, resume=resume, as_backend=as_backend)

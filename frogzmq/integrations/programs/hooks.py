@@ -29,6 +29,7 @@ class Hooks(NamedTuple):
     seed: int | None = None  #: Without ``--seed``, it is None until the local launcher has chosen it.
     batches_per_step: int = 1  #: The factor for a Lightning program's gradient accumulation.
     checkpoint_interval: float | None = None  #: In seconds. None for the default.
+    broadcast_buffers: bool = False
 
     @classmethod
     def decode(cls, text: str) -> Hooks:

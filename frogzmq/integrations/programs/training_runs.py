@@ -34,6 +34,7 @@ def next_options(hooks: Hooks, model: nn.Module, program_directory: str) -> Team
         "whole_batches": hooks.whole_batches,
         "alone": hooks.alone,
         "follow": hooks.follow,
+        "broadcast_buffers": hooks.broadcast_buffers,
         "config": {"number of the training run": number},
     }
     if hooks.exchange == "diloco":

@@ -54,6 +54,14 @@ def test_the_flags_reach_the_program(launched):
     assert hooks == Hooks("team", exchange="bf16", checkpoint_interval=600)
 
 
+@pytest.mark.parametrize("flag", ["", "--broadcast-buffers"])
+def test_broadcast_buffers_becomes_the_option_of_the_team(launched, tmp_path, flag):
+    from frogzmq.integrations.programs.training_runs import next_options
+
+    hooks = Hooks.decode(launched(f"--team {flag} --checkpoint {tmp_path.name} train.py").hooks)
+    assert next_options(hooks, None, "out").values["broadcast_buffers"] is bool(flag)
+
+
 def test_without_the_options_there_are_no_hooks(launched):
     spec = launched("train.py --team")
     assert (spec.hooks, spec.job, spec.max_nodes) == ("", "train.py", None)
@@ -72,6 +80,7 @@ def test_without_the_options_there_are_no_hooks(launched):
         ("--seed 0", "--seed requires --team"),
         ("--team --seed 4294967296", "Invalid value for '--seed'"),
         ("--team --batches-per-step 0", "Invalid value for '--batches-per-step'"),
+        ("--broadcast-buffers", "--broadcast-buffers requires --team"),
         ("--no-follow", "--no-follow requires --team"),
         ("--team --sync-every 5", "requires --exchange diloco"),
         ("--on all --team --checkpoint saved", "must be an absolute path on the workers"),
