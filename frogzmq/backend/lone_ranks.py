@@ -1,6 +1,7 @@
-"""Warns if one of a launcher's several processes trains with neither a process group nor a team.
+"""Notices if one of a launcher's several processes trains with neither a process group nor a team.
 
-Each would then train its own copy of the model, and exit with code 0. This module is cheap to import.
+Each would then train its own copy of the model, and exit with code 0. That is an error if frogzmq has hidden
+the ranks from it. Otherwise the script may intend it, and gets a warning. This module is cheap to import.
 """
 
 from __future__ import annotations
@@ -14,10 +15,14 @@ from frogzmq.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
+_ALONE = (
+    "The launcher has started several processes, but this one uses neither a process group nor a team, so it "
+    "trains alone on an independent copy of the model."
+)
 HIDDEN_ADVICE = (
     "Importing frogzmq.integrations has hidden the launcher's ranks, as a team needs it. To train as a team, "
-    "use prepare_trainer(), TeamAccelerator or TeamStrategy. To use DDP, move that import below "
-    "init_process_group(), or below the creation of the TrainingArguments or the Accelerator."
+    "use prepare_trainer(), TeamAccelerator or TeamStrategy before any optimizer step. Otherwise, move that "
+    "import below init_process_group(), or below the creation of the TrainingArguments or the Accelerator."
 )
 _NO_GROUP_ADVICE = (
     'Call init_process_group("frogzmq"), or use a Team. On CPUs, Accelerate uses a process group only '
@@ -56,7 +61,7 @@ def check_rank_is_visible(url: str) -> None:
 def watch(strict_check: Callable[[], None] | None = None) -> None:
     """Check before the first optimizer step that this process trains together with others.
 
-    Unless the process has a team by then, ``strict_check`` is called instead of logging a warning.
+    Unless the process has a team by then, ``strict_check`` is called instead of the usual check.
     """
     global _is_watching, _strict_check
     _strict_check = strict_check or _strict_check
@@ -70,6 +75,12 @@ def watch(strict_check: Callable[[], None] | None = None) -> None:
 def on_team_created() -> None:
     global _is_settled
     _is_settled = True
+
+
+def expect_team() -> None:
+    """Allow steps before the team exists, as in a warm-up, because the script has set up an integration."""
+    if _strict_check is None:
+        on_team_created()
 
 
 def uses_process_group() -> bool:
@@ -89,9 +100,8 @@ def _check(*_: object) -> None:
     if _strict_check is not None:
         _strict_check()
     elif not uses_process_group():
-        logger.warning(
-            "frogzmq: Warning: The launcher has started several processes, but this one uses neither a "
-            "process group nor a team, so it trains alone on an independent copy of the model. %s",
-            HIDDEN_ADVICE if hidden_variables else _NO_GROUP_ADVICE,
-        )
+        if hidden_variables.get("WORLD_SIZE", "1") != "1":
+            raise ConfigError(f"{_ALONE} {HIDDEN_ADVICE}")
+        advice = HIDDEN_ADVICE if hidden_variables else _NO_GROUP_ADVICE
+        logger.warning("frogzmq: Warning: %s %s", _ALONE, advice)
     _is_settled = True

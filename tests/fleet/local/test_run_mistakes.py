@@ -101,7 +101,7 @@ def test_the_rank_that_fails_first_is_named_on_the_other_machine_too(fleet, tmp_
     ("prepare", "advice"),
     [
         ("", 'Call init_process_group("frogzmq")'),
-        (HIDE, "has hidden the launcher's ranks"),
+        (f"{HIDE}; from frogzmq.integrations.options import TeamOptions; TeamOptions('', {{}})", ""),
         (INIT, ""),
         (f"{INIT}; {HIDE}; import os; os.environ['RANK']", ""),
         (f"{HIDE}; import frogzmq; frogzmq.Team(model, optimizer)", ""),
@@ -118,6 +118,14 @@ def test_ranks_warn_once_if_they_train_alone(fleet, tmp_path, prepare, advice):
     )
     assert (codes, output.count("it trains alone")) == ([0], 2 if advice else 0), output
     assert advice in output
+
+
+@pytest.mark.table("commands")
+def test_ranks_that_train_alone_because_of_an_import_are_refused(fleet, tmp_path):
+    codes, (output,) = run(tmp_path, [fleet.start()], STEP.replace("PREPARE", HIDE), "--nproc-per-node", "2")
+    assert codes == [1]
+    assert "ConfigError: The launcher has started several processes" in output
+    assert "has hidden the launcher's ranks" in output
 
 
 @pytest.mark.table("commands")
