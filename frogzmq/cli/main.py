@@ -257,11 +257,8 @@ def run(  # noqa: PLR0913  one parameter per option
     report_unknown_variables()
     flags: dict[str, object] = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every}
     flags |= {"alone": alone, "whole_batches": whole_batches, "follow": False if no_follow else None}
-    flags |= {
-        "seed": seed,
-        "batches_per_step": batches_per_step,
-        "broadcast_buffers": broadcast_buffers or None,
-    }
+    flags |= {"seed": seed, "batches_per_step": batches_per_step}
+    flags |= {"broadcast_buffers": broadcast_buffers or None}
     flags |= {"checkpoint_interval": options.read_duration("--checkpoint-interval", checkpoint_interval)}
     hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
     choice = options.read_choice(new=new, resume=resume, as_backend=as_backend)

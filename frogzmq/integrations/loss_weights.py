@@ -8,7 +8,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from frogzmq.team.batches import MicroBatches
-from frogzmq.team.schedule import count
 
 IGNORED_LABEL = -100
 GENERATIVE_HEADS = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
@@ -18,6 +17,17 @@ def has_loss_per_sample(model: nn.Module) -> bool:
     """Return whether the loss has a term for each sample, although there is a label for each token."""
     classes = {kind for module in model.modules() for kind in type(module).__mro__}
     return any(kind.__name__.endswith("ForCTC") for kind in classes)
+
+
+def reason_in_config(model: nn.Module) -> str:
+    """Return why the configuration of a Transformers model in ``model`` rules out split batches, or ""."""
+    for module in model.modules():
+        config = getattr(module, "config", None)
+        if getattr(config, "output_router_logits", False):
+            return "the router loss depends on the whole batch"
+        if getattr(config, "ctc_loss_reduction", "mean") != "mean" and has_loss_per_sample(module):
+            return "the CTC loss is a sum"
+    return ""
 
 
 def count_labels(batch: Any, is_shifted: bool) -> Tensor | None:
@@ -35,9 +45,3 @@ def scale_short_step(loss: Tensor, step: MicroBatches, accumulation_steps: int) 
     """Make the team's mean over whole batches equal their sum divided by ``accumulation_steps``."""
     if (fraction := step.total / accumulation_steps) < 1:
         loss.register_hook(lambda gradient: gradient * fraction)  # type: ignore[no-untyped-call]
-
-
-def is_split_and_short(step: MicroBatches) -> bool:
-    """Return whether a step that has its result was split, and had fewer samples than the global batch."""
-    samples = sum(map(count, step.loop.counted.values()))
-    return not step.is_whole and 0 < samples < step.loop.feed.batcher.batch_size

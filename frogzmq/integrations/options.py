@@ -10,10 +10,12 @@ from typing import Any
 
 from torch import nn
 
+from frogzmq.backend import lone_ranks
 from frogzmq.base.advice import option
 from frogzmq.base.logs import log_routine
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.loaders import LoaderParts
+from frogzmq.integrations.loss_weights import reason_in_config
 from frogzmq.integrations.run_directory import ProgramRun
 from frogzmq.team.data.batching import has_batch_norm
 from frogzmq.team.division import Division
@@ -23,10 +25,7 @@ logger = logging.getLogger(__name__)
 
 _KEYWORDS = [name for name, value in signature(Team).parameters.items() if value.kind == value.KEYWORD_ONLY]
 TEAM_OPTIONS = (*_KEYWORDS, "whole_batches")
-_SPLIT_WARNING = (
-    "The team splits each batch among its members. That gives a single process's result only if the loss is "
-    "a plain mean, and not with class weights, in-batch negatives or BatchNorm."
-)
+DEFAULTS = {"frozen": "verify"}  # those that differ from the ones of `Team`
 
 
 class TeamOptions:
@@ -47,13 +46,14 @@ class TeamOptions:
         self._caller = caller
         self.program_run = program_run
         self.is_resume_requested = False
-        self.values = {"frozen": "verify", **values}
+        self.values = {**DEFAULTS, **values}
         self.whole_batches: bool | None = self.values.pop("whole_batches", None)
         if not isinstance(self.whole_batches, bool | None):
             raise ConfigError(
                 f"{caller}: whole_batches={self.whole_batches!r} is not allowed. Pass True or False."
             )
         self.uses_diloco = isinstance(values.get("exchange"), OuterExchange)
+        lone_ranks.expect_team()
 
     def announce_batch(self, data: LoaderParts, accumulation: str, batches: int, flag: str = "") -> None:
         """Log the global batch of an unedited program, whose settings may be meant for several GPUs.
@@ -73,14 +73,19 @@ class TeamOptions:
             f"use {flag} N" if flag else f"multiply {accumulation} by N",
         )
 
-    def sync_batch_norm_reason(self, model: nn.Module, has_sync_option: bool = False) -> str | None:
-        """Return the reason for whole batches if the script asks for statistics that cover a whole batch."""
+    def reason_for_whole(self, model: nn.Module, batches: int, has_sync_option: bool = False) -> str | None:
+        """Return why a script's own loss needs whole batches, of which a step has ``batches``, or None.
+
+        Without a reason, the team recombines a split batch from what the loss's autograd node says.
+        """
         if has_sync_option and has_batch_norm(model):
             reason = "the Trainer has sync_batchnorm=True"
         elif any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
             reason = "the model has SyncBatchNorm layers"
+        elif batches > 1:
+            return "each accumulated batch has its own mean loss"
         else:
-            return None
+            return reason_in_config(model) or None
         if self.whole_batches is False:
             logger.warning(
                 f"{self._caller}: With whole_batches=False, batch normalization sees only this member's part "
@@ -96,7 +101,7 @@ class TeamOptions:
         Args:
             data: The training loader.
             accumulation: The name of the framework's setting for gradient accumulation.
-            reason: Why the loss may not be a plain mean. It is empty if it is one, and None if it is unknown.
+            reason: Why batches must stay whole. It is empty for a plain mean, and None for an unknown loss.
             flag: As in ``announce_batch``.
 
         Raises:
@@ -128,19 +133,9 @@ class TeamOptions:
         advice += f". If the loss is a plain mean, you can pass {split} to {self._caller} instead."
         if self.whole_batches is not None:
             return Division(self.whole_batches, self.whole_batches, idle_advice=advice)
-        if reason is None:
-            remedy = f"Pass {whole} to {self._caller} for those, or False to hide this warning."
-            return Division(split_warning=f"{_SPLIT_WARNING} {remedy}")
         if not reason or self.uses_diloco:
             return Division()
-        return Division(
-            whole=True,
-            split_warning=f"{_SPLIT_WARNING} Batches should stay whole because {reason}, but the members' "
-            "batch sizes differ. The gradient is now the mean over the global batch, even if the framework "
-            "would add up accumulated batches. Use the same batch size on all members, or pass "
-            f"{split} to hide this warning.",
-            idle_advice=f"Batches are not split because {reason}. {advice}",
-        )
+        return Division(True, True, idle_advice=f"Batches are not split because {reason}. {advice}")
 
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""

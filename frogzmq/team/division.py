@@ -21,7 +21,6 @@ class Division:
         announces_idle: Whether the loop gets None before the exchange of such a step. A framework's hooks can
             then change which parameters are trained, as they do on the other members.
         costs: The cost of each sample by dataset index, such as its number of tokens.
-        split_warning: Logged once if several members split a batch.
         idle_advice: Logged once if a step has fewer whole micro-batches than there are members.
         small_step_advice: The same for a step that is split and has too few samples. It follows "because".
         estimates_speedup: Whether time is proportional to the work, as the estimate of the speedup assumes.
@@ -34,7 +33,6 @@ class Division:
     allows_idle: bool = False
     announces_idle: bool = False
     costs: Indices | None = None
-    split_warning: str = ""
     idle_advice: str = (
         "To use all members, give each step more micro-batches. If the loss is a plain mean over samples or "
         "tokens, you can pass whole_batches=False instead."

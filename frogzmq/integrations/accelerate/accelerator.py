@@ -67,8 +67,8 @@ class TeamAccelerator(Accelerator):
             Unlike a counter in the script, this includes the steps before a member joined or resumed.
         **kwargs: The keyword arguments of `Accelerator` and of `Team`, such as `checkpoint` and `exchange`,
             and `whole_batches`. If that is true, members get whole batches of the training loader, and any
-            loss has the gradient that it has in a single process. If it is false, batches are split, which
-            is exact only for a plain mean. By default, they are split with a warning.
+            loss has the gradient that it has in a single process. If it is false, batches are split, and
+            the gradient is that of one large batch. By default, they stay whole if they are accumulated.
 
     Raises:
         ConfigError: If an argument is invalid, if the model would be sharded, or if the process already has a
@@ -208,8 +208,9 @@ class TeamAccelerator(Accelerator):
         team = self.team
         assert self._parts is not None
         uses_diloco = self._team_options.uses_diloco
+        checks.reject_steps_across_epochs(self, loader)
         data = take_apart(loader, "TeamAccelerator")
-        reason = self._team_options.sync_batch_norm_reason(self._parts.model)
+        reason = self._team_options.reason_for_whole(self._parts.model, self.gradient_accumulation_steps)
         division = self._team_options.division(data, "gradient_accumulation_steps", reason)
         # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
         unlimited_epochs = sys.maxsize if self._max_steps else sys.maxsize - 1
@@ -279,7 +280,7 @@ class TeamAccelerator(Accelerator):
                 loss of the global batch.
             weight: The number of terms that `loss` is the mean of. By default, whole batches are weighted
                 as in stock Accelerate. Split ones are weighted by the labels that are not -100 if a
-                Transformers model has a loss for each token, and otherwise by their samples.
+                Transformers model has a loss for each token, and otherwise as in `Team.backward`.
             **kwargs: The options of `Tensor.backward`, which are not supported.
 
         Raises:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 from torch import Tensor, nn
@@ -10,14 +9,6 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from frogzmq.integrations import loss_weights
 from frogzmq.team.batches import MicroBatches
-
-logger = logging.getLogger(__name__)
-
-_MEAN_OF_MEANS = (
-    "TeamAccelerator: Stock Accelerate divides each batch's loss by gradient_accumulation_steps, although "
-    "%s. The team uses the mean over the global batch, as Accelerate does with one large batch. For the "
-    "stock weights, pass whole_batches=True to TeamAccelerator."
-)
 
 
 def first_batch(loader: DataLoader[Any]) -> Any:
@@ -44,7 +35,6 @@ class LossWeights:
         self._shifts_labels = is_generative and not has_encoder
         self._is_per_sample = loss_weights.has_loss_per_sample(model)
         self._accumulation_steps = accumulation_steps
-        self._may_differ = accumulation_steps > 1  # from stock Accelerate, in a way that has not been logged
 
     def weigh(self, loss: Tensor, step: MicroBatches, batch: Any, samples: int) -> float | Tensor | None:
         """Return the weight for ``Team.backward``. In a short step, also scale the gradient of ``loss``."""
@@ -53,17 +43,4 @@ class LossWeights:
             return 1.0
         if self._is_per_sample:
             return samples
-        tokens = loss_weights.count_labels(batch, self._shifts_labels) if self._is_transformers else None
-        if tokens is not None:
-            self._log_difference("batches can have different numbers of labels")
-        return tokens
-
-    def end_epoch(self, step: MicroBatches) -> None:
-        """Warn if the last step of an epoch, which has its result, differs from stock Accelerate's."""
-        if loss_weights.is_split_and_short(step):
-            self._log_difference("the last step of an epoch has fewer samples")
-
-    def _log_difference(self, reason: str) -> None:
-        if self._may_differ:
-            self._may_differ = False
-            logger.warning(_MEAN_OF_MEANS, reason)
+        return loss_weights.count_labels(batch, self._shifts_labels) if self._is_transformers else None

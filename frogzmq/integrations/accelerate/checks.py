@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sized
 from functools import partial
 from typing import Any
 
@@ -42,6 +43,17 @@ def check_arguments(arguments: dict[str, Any], limits: dict[str, int | None], us
         )
 
 
+def reject_steps_across_epochs(accelerator: Any, loader: Any) -> None:
+    batches = accelerator.gradient_accumulation_steps
+    if batches == 1 or accelerator.gradient_state.sync_with_dataloader:
+        return
+    if not isinstance(loader.dataset, Sized) or len(loader) % batches:
+        raise ConfigError(
+            "TeamAccelerator: sync_with_dataloader=False lets a step span two epochs, but a team ends a step "
+            "with each epoch. Remove that argument."
+        )
+
+
 def reject_streamed_export(model: nn.Module) -> None:
     if streams_of(model):
         raise ConfigError(
@@ -54,8 +66,6 @@ def reject_streamed_export(model: nn.Module) -> None:
 def warn_about_settings(accelerator: Any) -> None:
     """Warn about the settings that have no effect in a team."""
     warn = partial(logger.warning, "TeamAccelerator: %s has no effect. %s")
-    if not accelerator.gradient_state.sync_with_dataloader:
-        warn("sync_with_dataloader=False", "A team's step never spans two epochs.")
     if accelerator.use_stateful_dataloader:
         advice = 'To save the position in the training data, pass checkpoint="DIRECTORY".'
         warn("use_stateful_dataloader=True", advice)

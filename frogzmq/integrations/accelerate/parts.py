@@ -92,7 +92,11 @@ class Prepared:
 
 
 class Parts:
-    """The shared state of a script. With DiLoCo, the team shares only ``model``."""
+    """The shared state of a script. With DiLoCo, the team shares only ``model``.
+
+    Attributes:
+        unshared: The prepared models that are neither trained nor registered, by their names in messages.
+    """
 
     def __init__(self, prepared: Prepared) -> None:
         if prepared.optimizer is None:
@@ -108,6 +112,13 @@ class Parts:
         untrained = [model for model in prepared.models if model not in self.model.modules()]
         others += [model for model in untrained if any(model is item for item in prepared.registered)]
         self._registered = list(map(Registered, others))
+        states = [part.state_dict() for part in self._registered]
+        shared = {leaf.data_ptr() for leaf in tree_leaves(states) if type(leaf) is Tensor}
+        self.unshared = {
+            f"The prepared {type(model).__name__} (model {prepared.models.index(model) + 1})": model
+            for model in untrained
+            if shared.isdisjoint(weight.data_ptr() for weight in model.parameters())
+        }
 
     def create_team(self, options: TeamOptions, scaler: Any) -> Team:
         parts = {f"scheduler{index or ''}": part for index, part in enumerate(self._schedulers)}

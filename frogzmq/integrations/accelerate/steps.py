@@ -11,6 +11,7 @@ from torch import Tensor
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.accelerate.batches import LossWeights
 from frogzmq.integrations.accelerate.parts import Parts
+from frogzmq.integrations.changes import refusing_changes
 from frogzmq.integrations.epochs import advance_scheduler
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
@@ -18,6 +19,10 @@ from frogzmq.team.team import Team
 ACCUMULATION_ADVICE = (
     "Members get different numbers of batches in a step. To accumulate gradients, pass "
     "gradient_accumulation_steps to TeamAccelerator, and train under `with accelerator.accumulate(model):`."
+)
+_UNSHARED_PROBLEM = (
+    "changes during training, but the optimizer does not train it, so a member that joins or resumes would "
+    "not get its weights. Pass it to accelerator.register_for_checkpointing() before the loop."
 )
 
 
@@ -90,10 +95,12 @@ class Steps:
         count = len(micro_batches)
         iterator = iter(micro_batches)
         batches = []
-        for index, samples in enumerate(micro_batches.sizes):
-            batches.append(Batch(next(iterator), micro_batches, samples, ends_step=index == count - 1))
-            yield batches[-1]
-            batches[-1].data = None
+        unshared = {} if self.uses_diloco else self.parts.unshared
+        with refusing_changes(unshared, self.own_steps + 1, _UNSHARED_PROBLEM):
+            for index, samples in enumerate(micro_batches.sizes):
+                batches.append(Batch(next(iterator), micro_batches, samples, ends_step=index == count - 1))
+                yield batches[-1]
+                batches[-1].data = None
         self._check_step(batches)
 
     def _check_step(self, batches: list[Batch]) -> None:
@@ -130,14 +137,11 @@ class Steps:
         if batch.step is None:
             return
         self._step = self.team.step
-        is_weighted = weight is not None
-        if not is_weighted:
+        if weight is None:
             weight = self._weights.weigh(scaled, batch.step, batch.data, batch.samples)
         self.team.backward(scaled, weight)
         if batch.ends_step:
             loss.detach().fill_(self._end_step(batch.step))
-            if self.team.is_epoch_end and not (is_weighted or self.uses_diloco):
-                self._weights.end_epoch(batch.step)
 
     def _end_step(self, step: MicroBatches) -> float:
         """Record the step's result, and return its global loss."""

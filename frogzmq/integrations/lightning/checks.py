@@ -95,15 +95,6 @@ def check_trainer(trainer: Any) -> None:
         )
 
 
-def warn_about_data_module(trainer: Any) -> None:
-    if trainer.datamodule is not None and trainer.datamodule.state_dict():
-        logger.warning(
-            "TeamStrategy: A member that joins or resumes does not get the state_dict() of %s. If it changes "
-            "during training, keep it in a callback's state_dict().",
-            type(trainer.datamodule).__name__,
-        )
-
-
 def check_module(module: Any) -> None:
     if not module.automatic_optimization:
         raise unsupported(

@@ -8,7 +8,7 @@ from inspect import Parameter, Signature, signature
 from typing import Any
 
 from frogzmq.integrations.lightning.packages import candidate_packages, package_of, require
-from frogzmq.integrations.options import TEAM_OPTIONS, TeamOptions
+from frogzmq.integrations.options import DEFAULTS, TEAM_OPTIONS
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.team import Team
 
@@ -23,11 +23,10 @@ def register_strategy(cls: Any) -> None:
         strategies.Strategy.register(cls)
         # The parser takes a class path without any options for a name, which the Trainer lowercases.
         strategies.StrategyRegistry.register(f"{__package__}.{cls.__name__}".lower(), cls, override=True)
-    defaults = TeamOptions(cls.__name__, {}).values
     options = []
     for name, option in signature(Team, eval_str=True).parameters.items():
         if name in TEAM_OPTIONS:
-            default = defaults.get(name, option.default)
+            default = DEFAULTS.get(name, option.default)
             options.append(option.replace(default=default, annotation=_TYPES.get(name, option.annotation)))
     whole = Parameter("whole_batches", Parameter.KEYWORD_ONLY, default=None, annotation=bool | None)
     cls.__new__.__signature__ = Signature([Parameter("cls", Parameter.POSITIONAL_ONLY), whole, *options])

@@ -307,7 +307,9 @@ def _batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
         data, "accumulate_grad_batches", trainer.accumulate_grad_batches, _ACCUMULATION_FLAG
     )
     has_sync_option = trainer._accelerator_connector._layer_sync is not None
-    reason = options.sync_batch_norm_reason(trainer.lightning_module, has_sync_option)
+    reason = options.reason_for_whole(
+        trainer.lightning_module, trainer.accumulate_grad_batches, has_sync_option
+    )
     division = options.division(data, "accumulate_grad_batches", reason, _ACCUMULATION_FLAG)
     return data.batches_arguments(trainer.accumulate_grad_batches, division) | {
         "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.fabric.wire.team import MetricTotal, Reduction
+from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.packages import overridden, require
 from frogzmq.integrations.lightning.progress import Progress
 from frogzmq.team.team import Team
@@ -23,13 +24,15 @@ _REDUCTIONS = {"min": Reduction.MIN, "max": Reduction.MAX, "sum": Reduction.SUM}
 class TrainingMetrics:
     """Lets Lightning record a member's own values, and overwrites them after the step's backward pass."""
 
-    def __init__(self, trainer: Any, team: Team, progress: Progress) -> None:
+    def __init__(self, trainer: Any, team: Team, progress: Progress, uses_diloco: bool) -> None:
         self._results = trainer.fit_loop.epoch_loop._results
         self._team = team
         self._progress = progress
         self._logged: dict[str, Any] = {}  # the current micro-batch's values, by Lightning's key
         self._team_names: dict[str, str] = {}  # the names in `team.metrics`, by Lightning's key
         self._warned: set[str] = set()
+        monitors = [] if uses_diloco else [*trainer.callbacks, *trainer.lr_scheduler_configs]
+        self._monitored = [getattr(owner, "monitor", None) for owner in monitors]
 
     def recording(self) -> AbstractContextManager[None]:
         """Return the context in which to run ``training_step``."""
@@ -56,7 +59,7 @@ class TrainingMetrics:
             require(result, _RESULT_ATTRIBUTES)
             if result.is_tensor and result.meta.is_mean_reduction:
                 require(result, _TOTALS)
-            self._warn_if_local(result)
+            self._check_if_local(result)
             value = logged if result.is_tensor else logged._forward_cache
             if not isinstance(value, Tensor) or value.numel() != 1:
                 continue
@@ -72,13 +75,18 @@ class TrainingMetrics:
         if values:
             self._team._running.log(values)
 
-    def _warn_if_local(self, result: Any) -> None:
+    def _check_if_local(self, result: Any) -> None:
         meta = result.meta
         if meta.on_epoch and not result.is_tensor and meta.name not in self._warned:
+            if meta.name in self._monitored or f"{meta.name}_epoch" in self._monitored:
+                raise unsupported(
+                    f"monitoring the torchmetrics object {meta.name!r}, which sees only one member's batches",
+                    "Monitor a validation metric, or log a tensor, which the team averages.",
+                )
             self._warned.add(meta.name)
             warnings.warn(
                 f"TeamStrategy: The epoch's value of the training metric {meta.name!r} covers only this "
-                "member's batches, so do not monitor it. To get the value over the team, log a tensor.",
+                "member's batches. To get the value over the team, log a tensor.",
                 stacklevel=1,
             )
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pickle
 from copy import deepcopy
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from torch.utils._pytree import tree_map
+from torch import Tensor
+from torch.utils._pytree import tree_map, tree_map_only
 
 from frogzmq.integrations.lightning.packages import lookup
 
@@ -41,6 +43,7 @@ class Progress:
 class SharedProgress:
     """Shares a ``Progress`` and the callbacks' states as they were at the last ``commit()``.
 
+    A data module's state is shared once it has changed. One that stays may have objects that cannot be sent.
     Other threads read the state while a step runs, and hooks may change the live objects during that time.
 
     Attributes:
@@ -50,6 +53,8 @@ class SharedProgress:
     def __init__(self, trainer: Any, progress: Progress) -> None:
         local = tuple(lookup(trainer, f"callbacks.{name}") for name in _LOCAL_CALLBACKS)
         self._callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, local)]
+        self._data = trainer.datamodule
+        self._initial_data = b"" if self._data is None else _comparable(self._data.state_dict())
         self._progress = progress
         self.was_loaded = False
         self.commit()
@@ -57,6 +62,8 @@ class SharedProgress:
     def commit(self) -> None:
         states = [(callback.state_key, callback.state_dict()) for callback in self._callbacks]
         state = vars(self._progress) | {"callbacks": {key: values for key, values in states if values}}
+        if self._data is not None and _comparable(data := self._data.state_dict()) != self._initial_data:
+            state["datamodule"] = data
         self._committed: dict[str, Any] = tree_map(lambda leaf: leaf, state)  # tensors are not copied
 
     def state_dict(self) -> dict[str, Any]:
@@ -69,8 +76,14 @@ class SharedProgress:
         for callback in self._callbacks:
             if callback.state_key in state["callbacks"]:
                 callback.load_state_dict(state["callbacks"][callback.state_key])
+        if self._data is not None and "datamodule" in state:
+            self._data.load_state_dict(state["datamodule"])
         self.was_loaded = True
         self.commit()
+
+
+def _comparable(state: dict[str, Any]) -> bytes:
+    return pickle.dumps(tree_map_only(Tensor, Tensor.tolist, state))
 
 
 def set_counters(trainer: Any, step: int, batches: int, total_batches: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -10,24 +9,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.base.advice import option
 from frogzmq.integrations.lightning.checks import unsupported
 from frogzmq.integrations.lightning.metrics import TrainingMetrics
 from frogzmq.integrations.lightning.packages import overridden
 from frogzmq.integrations.lightning.progress import Progress
-from frogzmq.integrations.loss_weights import is_split_and_short, scale_short_step
+from frogzmq.integrations.loss_weights import scale_short_step
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.team import Team
 
-logger = logging.getLogger(__name__)
-
 WEIGHT_KEY = "loss_weight"
-_MEAN_OF_MEANS = (
-    "TeamStrategy: Stock Lightning divides each batch's loss by accumulate_grad_batches, although the last "
-    "step of an epoch has fewer samples. The team uses the mean over the global batch, as Lightning does "
-    f"with one large batch. For the stock weights, pass {option('whole_batches=True')} to "
-    f"{option('TeamStrategy')}."
-)
 
 
 class StepDiscarded(Exception):
@@ -58,7 +48,7 @@ class StepRunner:
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
         self._team = team
-        self._metrics = TrainingMetrics(trainer, team, progress)
+        self._metrics = TrainingMetrics(trainer, team, progress, uses_diloco)
         self._ends_epoch = ends_epoch
         self._batches: Iterator[Any] = iter(())
         self._remaining = 0  # the micro-batches after the current one
@@ -66,8 +56,6 @@ class StepRunner:
         self._weight: float | Tensor | None = None
         self._is_weighted = False  # whether the latest loss had a `loss_weight`
         self._accumulation: int = trainer.accumulate_grad_batches
-        # Whether the team may differ from stock Lightning in a way that has not been logged.
-        self._may_differ = self._accumulation > 1 and not uses_diloco
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -139,10 +127,6 @@ class StepRunner:
                 raise StepDiscarded
             self._metrics.receive()
             self._loop.batch_progress.is_last_batch = self._ends_epoch()
-            may_warn = self._may_differ and not self._is_weighted and self._team.is_epoch_end
-            if may_warn and is_split_and_short(self._step):
-                self._may_differ = False
-                logger.warning(_MEAN_OF_MEANS)
         detached: Tensor = plugin.post_backward(scaled, module)
         return detached
 

@@ -65,7 +65,7 @@ class TeamStrategy:
         **options: The keyword options of `Team`, such as `job`, `checkpoint` and `exchange`. The default
             of `frozen` is `"verify"`. With `whole_batches=True`, members get whole batches of the loader,
             and any loss has the gradient that it has in a single process. With `False`, batches are split,
-            which is exact only for a plain mean. By default, they are split with a warning.
+            and the gradient is that of one large batch. By default, they stay whole if they are accumulated.
 
     Attributes:
         team (Team | None): The team, once training has started.
@@ -166,7 +166,6 @@ class TeamStrategy:
             return
         options = self._options
         checks.check_optimization(trainer, options.uses_diloco)
-        checks.warn_about_data_module(trainer)
         requeue.provide_checkpoint(trainer, options)
         loop_class = DiLoCoFitLoop if options.uses_diloco else FitLoop
         self._loop = loop_class(trainer, options, self._loggers, self._files, configs)

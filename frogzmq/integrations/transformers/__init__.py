@@ -135,7 +135,7 @@ def prepare_trainer(trainer: TrainerType, **options: Any) -> TrainerType:
         **options: The keyword options of `Team`, such as `nnodes` or `exchange`. Two defaults differ:
             `frozen` is `"verify"`, and the checkpoint is kept in `output_dir`, unless `save_strategy` is
             `"no"`. In addition, `whole_batches` says whether members get only whole per-device batches. By
-            default they do, unless the loss is known to be a plain mean.
+            default they do, unless the loss is known to be a plain mean over the global batch.
 
     Returns:
         The same trainer.

@@ -8,7 +8,6 @@ including the step's numbers of batches and labels, and the team adds up the gra
 from __future__ import annotations
 
 import gc
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -18,28 +17,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from frogzmq.base.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.loss_weights import count_labels, has_loss_per_sample
-from frogzmq.integrations.transformers.losses import Loss, has_stock_code, is_overridden, shifts_labels
+from frogzmq.integrations.transformers.losses import (
+    Loss,
+    has_stock_code,
+    is_overridden,
+    is_summed,
+    shifts_labels,
+)
 from frogzmq.integrations.transformers.metrics import StepMetrics
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.out_of_memory import is_out_of_memory
 from frogzmq.team.team import Team
-
-logger = logging.getLogger(__name__)
-
-_SUM_OF_MEANS = (
-    "The stock Trainer adds up the mean losses of accumulated batches for this model, which ignores "
-    "num_items_in_batch. The team uses the mean over the global batch, as the stock Trainer does with one "
-    "large batch, so its loss and gradients are about %d times smaller."
-)
-_MEAN_OF_MEANS = (
-    "The stock Trainer gives accumulated batches equal weights, although they have different numbers of %s. "
-    "The team uses the mean over the global batch, as the stock Trainer does with one large batch. For the "
-    f"stock weights, pass {option('whole_batches=True')} to {option('prepare_trainer()')}."
-)
 
 
 class StepGradients(ABC):
@@ -114,8 +105,6 @@ class BatchGradients(StepGradients):
         self._recounts_labels = is_encoder_decoder or trainer.label_smoother is not None
         counting_methods = ("get_batch_samples", "_get_num_items_in_batch")
         self._has_own_count = any(is_overridden(trainer, name) for name in counting_methods)
-        # Whether the team may differ from the stock Trainer in a way that has not been logged.
-        self._may_differ = loss.is_mean and trainer.args.gradient_accumulation_steps > 1
 
     def _run(self, step: MicroBatches, index: int, inputs: Any) -> None:
         if step.is_whole and not self._loss.is_mean:
@@ -176,9 +165,6 @@ class BatchGradients(StepGradients):
             labels = count_labels(inputs, self._is_shifted)
             items = items if labels is None else labels.to(items.device)
         weight = self._weight(step, index, inputs, items)
-        is_watched = self._may_differ and weight > 0 and self._is_summed(items) and isinstance(items, Tensor)
-        if is_watched:  # its gradient shows whether the loss depends on it
-            items = items.float().requires_grad_()
         self._metrics.start_micro_batch(step, index, inputs)
         trainer.current_gradient_accumulation_steps = 1
         with replaced(trainer.args, gradient_accumulation_steps=1):  # a subclass may divide by either
@@ -187,36 +173,15 @@ class BatchGradients(StepGradients):
             else:
                 with self._team_backward(weight, 1.0 if step.is_whole else weight):
                     trainer.training_step(self._model, inputs, items)
-        if is_watched:
-            self._may_differ = False
-            if items.grad is None:
-                logger.warning(_SUM_OF_MEANS, trainer.args.gradient_accumulation_steps)
-
-    def _is_summed(self, items: Any) -> bool:
-        """Return whether the stock Trainer adds up the batches' losses. Otherwise it takes their mean."""
-        trainer = self._trainer
-        is_scaled = getattr(trainer, "loss_is_scaled_for_ga", None)
-        if is_scaled is not None:
-            return bool(is_scaled)
-        return bool(trainer.model_accepts_loss_kwargs) and items is not None
 
     def _weight(self, step: MicroBatches, index: int, inputs: Any, items: Any) -> float:
         """Return the number of terms that a micro-batch's loss is the mean of."""
-        is_summed = self._is_summed(items)
-        if step.is_whole and not is_summed:
+        if step.is_whole and (items is None or not is_summed(self._trainer)):
             return 1.0
         if items is None:
             items = count_labels(inputs, self._is_shifted)
         is_per_sample = items is None or self._is_per_sample
-        if self._may_differ and not is_summed and (not is_per_sample or self._has_short_batch(step)):
-            self._may_differ = False
-            logger.warning(_MEAN_OF_MEANS, "samples" if is_per_sample else "labels")
         return float(step.sizes[index] if is_per_sample else items)
-
-    def _has_short_batch(self, step: MicroBatches) -> bool:
-        """Return whether the step has full batches and a short one, as it can at the end of an epoch."""
-        samples, size = sum(self._team.local_batch_sizes.values()), step.loop.feed.batcher.micro_batch_size
-        return samples > size and samples % size > 0
 
     def _team_backward(self, weight: float, metric_weight: float) -> AbstractContextManager[None]:
         """Let the team run the backward pass, so that it can send gradients meanwhile."""

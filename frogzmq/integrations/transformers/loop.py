@@ -116,7 +116,7 @@ class TrainerLoop:
         self._announced_step = team.step if step is None else None
         if step is None:
             return
-        is_shared = len(step) > 0 and team.size > 1 and not self._uses_diloco
+        is_shared = len(step) > 0 and not self._uses_diloco
         with self._progress.modules.watched() if is_shared else nullcontext():
             for _ in self._gradients.compute(step):
                 self._notify("on_substep_end")

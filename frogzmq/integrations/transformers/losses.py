@@ -6,14 +6,16 @@ Numbers cannot decide this: at step 0, losses such as KTO's still equal a plain 
 from __future__ import annotations
 
 import inspect
+import re
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from frogzmq.integrations.loss_weights import GENERATIVE_HEADS
+from frogzmq.integrations.loss_weights import GENERATIVE_HEADS, reason_in_config
 from frogzmq.team.data.batching import has_batch_norm
 
 _LIBRARIES = ("transformers.", "trl.")
@@ -40,6 +42,8 @@ _MEAN_HEADS = (
     "ForCTC",
     "MTModel",
 )
+# A head's loss is divided by the step's `num_items_in_batch` only if the head passes that on.
+_SHARED_LOSS_WITH_KWARGS = re.compile(r"self\.loss_function\((?:[^()]|\(\))*\*\*")
 _STACKING_COLLATORS = ("default_data_collator", "DefaultDataCollator")  # these do not pad
 # In these text models, padding changes the output despite the attention mask.
 _PADDING_SENSITIVE = (
@@ -60,7 +64,7 @@ class Loss:
     """What is known about a trainer's loss.
 
     Attributes:
-        is_mean: Whether the libraries' own code computes it, as a mean over samples or tokens.
+        is_mean: Whether the libraries' own code computes it, as a mean over a step's samples or tokens.
         reason: Why batches should stay whole, as a clause. It is empty if they may be split.
     """
 
@@ -70,9 +74,19 @@ class Loss:
 
 def describe_loss(trainer: Any, collate: Any) -> Loss:
     model = _unwrap(trainer.model)
-    if reason := _trainer_reason(trainer) or _head_reason(trainer, model):
+    if (
+        reason := _trainer_reason(trainer)
+        or _head_reason(trainer, model)
+        or _accumulation_reason(trainer, model)
+    ):
         return Loss(False, reason)
     return Loss(True, _batch_reason(model, collate))
+
+
+def is_summed(trainer: Any) -> bool:
+    """Return whether the stock Trainer adds up the losses of batches with labels, or takes their mean."""
+    is_scaled = getattr(trainer, "loss_is_scaled_for_ga", None)
+    return bool(trainer.model_accepts_loss_kwargs if is_scaled is None else is_scaled)
 
 
 def shifts_labels(trainer: Any) -> bool:
@@ -147,12 +161,20 @@ def _head_reason(trainer: Any, model: Any) -> str:
         or not head.endswith(_MEAN_HEADS)
     ):
         return f"the loss of {type(model).__name__} is not known to be a plain mean"
-    if head.endswith("ForCTC") and getattr(model.config, "ctc_loss_reduction", None) != "mean":
-        return "the CTC loss is a sum"
-    has_router_loss = getattr(model.config.get_text_config(), "output_router_logits", False)
-    if has_router_loss or getattr(trainer, "aux_loss_enabled", False):
+    if getattr(trainer, "aux_loss_enabled", False):
         return "the router loss depends on the whole batch"
-    return ""
+    return reason_in_config(model)
+
+
+def _accumulation_reason(trainer: Any, model: Any) -> str:
+    """Return a reason unless the losses of a step's batches add up to the mean over all of its labels."""
+    if trainer.args.gradient_accumulation_steps == 1:
+        return ""
+    if is_summed(trainer) and _head_name(model).endswith(GENERATIVE_HEADS):
+        with suppress(OSError):  # an installation may lack the source
+            if _SHARED_LOSS_WITH_KWARGS.search(inspect.getsource(type(model).forward)):
+                return ""
+    return "each accumulated batch has its own mean loss"
 
 
 def _miscounts_first_labels(trainer: Any, model: Any) -> bool:

@@ -129,7 +129,6 @@ class StepLogger:
         batches = len(batcher.typical_sizes())
         idle = f"Only {batches} of {batcher.members} members can work at a time, because"
         if not batcher.is_whole:
-            self._log_once("split", self._division.split_warning)
             if batches < batcher.members and self._division.small_step_advice:
                 self._log_once("idle", f"{idle} {self._division.small_step_advice}")
             return
