@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
 
 from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
@@ -17,6 +20,46 @@ from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import decode, encode
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+def instances_of(kind: type[T]) -> list[T]:
+    """Return all objects of a class in this process. Unlike ``isinstance``, this runs none of their code."""
+    return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
+
+
+def ids_within(parts: Iterable[Any]) -> set[int]:
+    """Return the IDs of ``parts``, and of the objects with a state that they wrap, as Lookahead does."""
+    found: set[int] = set()
+    waiting = list(parts)
+    while waiting:
+        part = waiting.pop()
+        if id(part) not in found and hasattr(type(part), "state_dict") and not isinstance(part, nn.Module):
+            found.add(id(part))
+            attributes = dict(getattr(part, "__dict__", {}))
+            if isinstance(part, LRScheduler):
+                attributes.pop("optimizer", None)  # its state dict leaves that out
+            waiting += tree_leaves(attributes)
+    return found
+
+
+def schedulers_left_out(optimizer: Any, known: Iterable[Any]) -> list[LRScheduler]:
+    """Return the optimizer's schedulers that are neither among the objects in ``known`` nor inside them."""
+    known_ids = ids_within(known)
+
+    def search() -> list[LRScheduler]:  # an optimizer does not know its schedulers
+        return [
+            scheduler
+            for scheduler in instances_of(LRScheduler)
+            if id(scheduler) not in known_ids
+            and getattr(vars(scheduler).get("optimizer"), "param_groups", None) is optimizer.param_groups
+        ]
+
+    if not search():
+        return []
+    gc.collect()  # the script may have replaced them
+    return search()
 
 
 def check_round_trip(name: str, part: Any, load: Callable[[Any], object] | None, is_strict: bool) -> None:
