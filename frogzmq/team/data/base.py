@@ -32,6 +32,7 @@ class Source(Protocol):
     expected_length: int  # for progress display only: ``length``, or a stream's ``__len__`` if it has one
     description: str  # stored in checkpoints, so its wording must not change
     has_workers: bool
+    prefetches_across_epochs: bool  # nothing that the script does between epochs can change a batch
     is_in_memory: bool  # loading runs no user code and no I/O, so it cannot hang or kill the process
 
     def add_to_seed(self, order_seed: int) -> None:

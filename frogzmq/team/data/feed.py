@@ -50,6 +50,10 @@ class BatchFeed:
         self.parts = self.batcher.micro_batches(batch.epoch, batch.spans, self.max_size)
         self._forecast = (load for later in upcoming for load in self._loads(later))
 
+    def may_prefetch(self, epoch: int) -> bool:
+        """Return whether a forecast may include ``epoch``. Even planning its batches can draw its order."""
+        return epoch <= self._current.epoch or self.batcher.source.prefetches_across_epochs
+
     def add_parts(self, spans: Spans) -> None:
         """Append micro-batches with these samples to the current step."""
         self.parts += self.batcher.micro_batches(self._current.epoch, spans, self.max_size)

@@ -49,6 +49,7 @@ class IndexedSource(Source):
         self.expected_length = order.length
         self.description = order.description
         self.has_workers = dataloader.num_workers > 0
+        self.prefetches_across_epochs = self._loader.prefetches_across_epochs
         is_plain = type(dataset) in (TensorDataset, torch.Tensor, np.ndarray, list)
         self.is_in_memory = is_plain and not self.has_workers and options.get("collate_fn") is None
 
@@ -134,3 +135,4 @@ class IndexedSource(Source):
         if self._sandbox is not None:
             self._sandbox.stop()
         self._loader.close()
+        self._order.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, NoReturn
 
 import torch
@@ -48,7 +48,9 @@ def _indexable_tensors(dataset: Any) -> tuple[torch.Tensor, ...]:
 
 
 class BatchLoader:
-    """Loads requested batches through a single DataLoader iterator, so that workers are never restarted.
+    """Loads requested batches with a DataLoader, whose workers restart in each new epoch unless persistent.
+
+    A return to an earlier epoch, as with DiLoCo or after a rollback, keeps the workers.
 
     A DataLoader reads its batch sampler once for each batch that it returns, so its prefetch depth would
     shrink permanently whenever a forecast ends. This class therefore submits batches itself, which takes
@@ -63,6 +65,8 @@ class BatchLoader:
         options = {**options, "generator": options.get("generator") or self._generator}
         self.dataloader = DataLoader(dataset, batch_sampler=self._feed, **options)
         self._prefetch_depth = self.dataloader.num_workers * (self.dataloader.prefetch_factor or 0)
+        self._latest_epoch = 0
+        self.prefetches_across_epochs = self.dataloader.persistent_workers and not order.has_sampler
         self._iterator: Any = None
         self._forecast: Iterator[BatchRequest] = iter(())
         self._submitted: deque[BatchRequest] = deque()
@@ -74,6 +78,10 @@ class BatchLoader:
         if tensors:  # one operation per tensor instead of one per sample
             indices = torch.tensor(self._order.indices(request.epoch, request.spans), device="cpu")
             return [tensor[indices] for tensor in tensors]
+        if request.epoch > self._latest_epoch:
+            self._latest_epoch = request.epoch
+            if not self.dataloader.persistent_workers:
+                self.close()  # new workers get the dataset as the script has left it
         self._unfinished = request
         if self._iterator is None:
             self._generator.manual_seed(derive_seed("workers", request.seed))
@@ -88,6 +96,8 @@ class BatchLoader:
         return batch
 
     def _load_from_workers(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
+        if not self.prefetches_across_epochs:
+            upcoming = takewhile(lambda later: later.epoch <= self._latest_epoch, upcoming)
         was_prefetched = request in self._submitted
         if not was_prefetched:
             self._forecast = chain([request], upcoming)

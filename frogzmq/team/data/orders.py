@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import operator
-import random
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import lru_cache
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias
+from weakref import WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.data.sampler_state import SamplerState, seeded
 from frogzmq.team.data.seeding import derive_seed, isolated_generators
 from frogzmq.team.schedule import Spans, positions
 
@@ -30,6 +30,8 @@ _MAX_BATCHES_PER_SAMPLE = 100  # in one epoch of a batch sampler
 
 class SampleOrder:
     """The dataset's own order, and the base class of the other orders."""
+
+    has_sampler = False  # which the script can change between epochs
 
     def __init__(self, length: int) -> None:
         self.length = length
@@ -54,58 +56,134 @@ class SampleOrder:
         """Return the position at which each batch ends, or None if the order does not define batches."""
         return None
 
+    def close(self) -> None:
+        """Return the user's sampler to its initial state, in which another loop expects it."""
 
-class ShuffledOrder(SampleOrder):
-    """A random permutation that depends only on the seed and the epoch."""
+
+class _DrawnOrder(SampleOrder):
+    """An order that is drawn for each epoch. It keeps the epochs that are nearest to the latest one."""
 
     def __init__(self, length: int, seed: int) -> None:
         super().__init__(length)
-        self.description = f"{length} samples with seed {seed}"
         self._script_seed = self._seed = seed
-        self._cache: dict[int, Indices] = {}
-        self._digests: dict[int, int] = {}
-        self._cache_limit = min(_MAX_CACHED_EPOCHS, max(_MIN_CACHED_EPOCHS, _CACHED_INDICES // (length or 1)))
+        self._cache: dict[int, _Epoch] = {}
 
     def add_to_seed(self, order_seed: int) -> None:
         self._seed = self._script_seed + order_seed
+        self._restart()
+
+    def _restart(self) -> None:
         self._cache.clear()
-        self._digests.clear()
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
-        order = self._order(epoch)
+        order = self._epoch(epoch).order
         return [index for start, stop in spans for index in order[start:stop].tolist()]
 
-    def _order(self, epoch: int) -> Indices:
+    def digest(self, epoch: int) -> int:
+        return self._epoch(epoch).digest
+
+    def _epoch(self, epoch: int) -> _Epoch:
         if epoch not in self._cache:
-            if len(self._cache) >= self._cache_limit:
-                del self._cache[max(self._cache, key=lambda cached: abs(cached - epoch))]
-            self._cache[epoch] = self._draw(epoch)
+            self._fill_cache(epoch)
         return self._cache[epoch]
 
-    def _draw(self, epoch: int) -> Indices:
-        # RandomState is the only generator in NumPy or torch that promises the same numbers in every release.
-        return np.random.RandomState([self._seed % (1 << 32), epoch]).permutation(self.length)
+    def _fill_cache(self, epoch: int) -> None:
+        limit = min(_MAX_CACHED_EPOCHS, max(_MIN_CACHED_EPOCHS, _CACHED_INDICES // (self.length or 1)))
+        evictable = self._cache.keys() - {0}  # every step asks a batch sampler's first epoch for its length
+        if len(evictable) >= limit:
+            del self._cache[max(evictable, key=lambda cached: abs(cached - epoch))]
+        self._cache[epoch] = self._draw(epoch)
+
+    def _draw(self, epoch: int) -> _Epoch:
+        raise NotImplementedError
 
 
-class SamplerOrder(ShuffledOrder):
-    """The order that the user's sampler yields when its generators are seeded from the seed and the epoch."""
+class ShuffledOrder(_DrawnOrder):
+    """A random permutation that depends only on the seed and the epoch."""
 
-    def __init__(self, sampler: Any, dataset_length: int, seed: int) -> None:
-        super().__init__(_checked_length(sampler), seed)
-        self._sampler = sampler
-        self._name = type(sampler).__name__
-        self._dataset_length = dataset_length
-        self.description = f"{self.length} samples from {self._name[:48]} with seed {seed}"
-        self._order(0)  # reports an invalid sampler before this member joins the team
+    def __init__(self, length: int, seed: int) -> None:
+        super().__init__(length, seed)
+        self.description = f"{length} samples with seed {seed}"
 
     def digest(self, epoch: int) -> int:
-        if epoch not in self._digests:
-            if len(self._digests) >= _MAX_CACHED_EPOCHS:
-                del self._digests[next(iter(self._digests))]
-            self._digests[epoch] = _digest(self._order(epoch))
-        return self._digests[epoch]
+        return 0
 
-    def _draw(self, epoch: int) -> Indices:
+    def _draw(self, epoch: int) -> _Epoch:
+        # RandomState is the only generator in NumPy or torch that promises the same numbers in every release.
+        return _Epoch(np.random.RandomState([self._seed % (1 << 32), epoch]).permutation(self.length))
+
+
+class _ScriptOrder(_DrawnOrder):
+    """An order from the user's sampler, whose generators are seeded from the seed and the epoch.
+
+    A sampler that keeps state between epochs yields all of them in sequence, on every member. To go back
+    beyond the cache, it starts again from its initial state. Other samplers yield only the requested epochs.
+    """
+
+    has_sampler = True
+
+    def __init__(self, sampler: Any, dataset: Any, length: int, seed: int) -> None:
+        super().__init__(length, seed)
+        if (unfinished := _orders_by_sampler.get(id(sampler))) is not None:
+            unfinished.close()  # a notebook has interrupted its loop
+        _orders_by_sampler[id(sampler)] = self
+        self._sampler = sampler
+        self._name = type(sampler).__name__
+        self._dataset_length = len(dataset)
+        self._state = SamplerState(sampler, dataset)
+        self._next_epoch = 0  # of the sampler's state
+        self._epoch(0)  # reports an invalid sampler before this member joins the team
+
+    def close(self) -> None:
+        if self._state.can_rewind:
+            self._state.rewind()
+            self._next_epoch = 0
+
+    def _restart(self) -> None:
+        if self._state.can_rewind:  # otherwise the new seed applies from the next epoch on
+            self.close()
+            self._cache.clear()
+
+    def _fill_cache(self, epoch: int) -> None:
+        if not self._state.is_stateful and self._draw_directly(epoch):
+            return
+        if epoch < self._next_epoch:
+            self.close()
+        if epoch < self._next_epoch:
+            raise ConfigError(
+                f"The team has gone back to epoch {epoch}, but the sampler ({self._name}) cannot, because it "
+                "keeps an iterator between epochs. Restart this member, or create the iterator in __iter__."
+            )
+        with self._state.watching():
+            for following in range(self._next_epoch, epoch + 1):
+                if following in self._cache:
+                    self._draw(following)  # only advances the sampler
+                else:
+                    super()._fill_cache(following)
+                self._next_epoch = following + 1
+
+    def _draw_directly(self, epoch: int) -> bool:
+        """Skip to ``epoch``. Return False if the sampler turns out to need the epochs before it."""
+        with self._state.watching():
+            super()._fill_cache(epoch)
+        if self._state.is_stateful and epoch != self._next_epoch:
+            self._restart()
+            return False
+        self._next_epoch = epoch + 1
+        return True
+
+
+_orders_by_sampler: WeakValueDictionary[int, _ScriptOrder] = WeakValueDictionary()
+
+
+class SamplerOrder(_ScriptOrder):
+    """The indices that the user's sampler yields."""
+
+    def __init__(self, sampler: Any, dataset: Any, seed: int) -> None:
+        super().__init__(sampler, dataset, _checked_length(sampler), seed)
+        self.description = f"{self.length} samples from {self._name[:48]} with seed {seed}"
+
+    def _draw(self, epoch: int) -> _Epoch:
         with _drawing([self._sampler], self._seed, epoch):
             items = islice(self._sampler, self.length + 1)  # the sampler may be infinite
             order = _checked_indices(items, self._name, self._dataset_length)
@@ -115,28 +193,16 @@ class SamplerOrder(ShuffledOrder):
                 f"The sampler ({self._name}) has length {self.length}, but yielded {actual} indices in epoch "
                 f"{epoch}. It must yield exactly len(sampler) indices in every epoch."
             )
-        return order
+        return _Epoch(order, _digest(order))
 
 
-class BatchSamplerOrder(SampleOrder):
+class BatchSamplerOrder(_ScriptOrder):
     """The batches that the user's batch sampler yields, one after another. Epochs may differ in length."""
 
-    def __init__(self, batch_sampler: Any, dataset_length: int, seed: int) -> None:
-        self._sampler = batch_sampler
-        self._name = type(batch_sampler).__name__
-        self._dataset_length = dataset_length
-        self._script_seed = self._seed = seed
-        self._epoch = lru_cache(_MIN_CACHED_EPOCHS + 1)(self._draw)
-        super().__init__(len(self._epoch(0).order))
-        self.description = f"{dataset_length} samples in batches from {self._name[:48]} with seed {seed}"
-
-    def add_to_seed(self, order_seed: int) -> None:
-        self._seed = self._script_seed + order_seed
-        self._epoch.cache_clear()
-
-    def indices(self, epoch: int, spans: Spans) -> list[int]:
-        order = self._epoch(epoch).order
-        return [index for start, stop in spans for index in order[start:stop].tolist()]
+    def __init__(self, batch_sampler: Any, dataset: Any, seed: int) -> None:
+        super().__init__(batch_sampler, dataset, len(dataset), seed)
+        self.length = len(self._epoch(0).order)
+        self.description = f"{len(dataset)} samples in batches from {self._name[:48]} with seed {seed}"
 
     def batch(self, epoch: int, spans: Spans) -> list[Any]:
         batches = self._epoch(epoch)
@@ -146,13 +212,10 @@ class BatchSamplerOrder(SampleOrder):
         rows = np.searchsorted(batches.row_ends, selected, side="right")
         return [batches.order[selected[rows == row]].tolist() for row in np.unique(rows)]
 
-    def digest(self, epoch: int) -> int:
-        return self._epoch(epoch).digest
-
-    def batch_ends(self, epoch: int) -> Indices:
+    def batch_ends(self, epoch: int) -> Indices | None:
         return self._epoch(epoch).ends
 
-    def _draw(self, epoch: int) -> _Batches:
+    def _draw(self, epoch: int) -> _Epoch:
         samplers = [self._sampler, getattr(self._sampler, "sampler", None)]
         for sampler in samplers:
             _reject_replicas(sampler)
@@ -171,7 +234,7 @@ class BatchSamplerOrder(SampleOrder):
         order = _checked_indices(chain.from_iterable(batches), self._name, self._dataset_length)
         ends = np.cumsum([len(batch) for batch in batches], dtype=np.int64)
         arrays = [order, ends] if row_ends is None else [order, ends, row_ends]
-        return _Batches(order, ends, _digest(np.concatenate(arrays)), row_ends)
+        return _Epoch(order, _digest(np.concatenate(arrays)), ends, row_ends)
 
     def _checked_batch(self, batch: Any) -> list[Any]:
         if isinstance(batch, Iterable) and (indices := list(batch)):
@@ -181,11 +244,11 @@ class BatchSamplerOrder(SampleOrder):
         )
 
 
-class _Batches(NamedTuple):
+class _Epoch(NamedTuple):
     order: Indices
-    ends: Indices
-    digest: int
-    row_ends: Indices | None
+    digest: int = 0
+    ends: Indices | None = None  # of a batch sampler's batches
+    row_ends: Indices | None = None
 
 
 def _digest(values: Indices) -> int:
@@ -201,7 +264,7 @@ def _drawing(samplers: list[Any], seed: int, epoch: int) -> Iterator[None]:
         stack.enter_context(torch.device("cpu"))
         for sampler in samplers:
             generator = getattr(sampler, "generator", None)
-            stack.enter_context(_seeded(generator, derive_seed("sampler.generator", seed, epoch)))
+            stack.enter_context(seeded(generator, derive_seed("sampler.generator", seed, epoch)))
             if isinstance(generator, torch.Generator):
                 stack.enter_context(torch.device(generator.device))
             if hasattr(sampler, "set_epoch"):
@@ -252,23 +315,3 @@ def _checked_length(sampler: Any) -> int:
     if not length:
         raise ConfigError(f"The sampler ({name}) is empty. It must yield at least one index.")
     return length
-
-
-@contextmanager
-def _seeded(generator: Any, seed: int) -> Iterator[None]:
-    """Seed a sampler's own generator for the duration of the block. Other code may share the generator."""
-    with ExitStack() as restore:
-        if isinstance(generator, torch.Generator):
-            restore.callback(generator.set_state, generator.get_state())
-            generator.manual_seed(seed)
-        elif isinstance(generator, np.random.Generator):
-            bits = generator.bit_generator
-            restore.callback(setattr, bits, "state", bits.state)
-            bits.state = type(bits)(seed).state
-        elif isinstance(generator, np.random.RandomState):
-            restore.callback(generator.set_state, generator.get_state())
-            generator.seed(seed % (1 << 32))
-        elif isinstance(generator, random.Random):
-            restore.callback(generator.setstate, generator.getstate())
-            generator.seed(seed)
-        yield

@@ -48,9 +48,9 @@ def make_source(dataset: Any, seed: int, shuffle: bool, options: dict[str, Any])
         return _make_stream_source(dataset, seed, batch_sampler if sampler is None else sampler, options)
     order: SampleOrder
     if batch_sampler is not None:
-        order = BatchSamplerOrder(batch_sampler, len(dataset), seed)
+        order = BatchSamplerOrder(batch_sampler, dataset, seed)
     elif sampler is not None:
-        order = SamplerOrder(sampler, len(dataset), seed)
+        order = SamplerOrder(sampler, dataset, seed)
     elif shuffle:
         order = ShuffledOrder(len(dataset), seed)
     else:

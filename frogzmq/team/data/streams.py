@@ -28,6 +28,7 @@ class StreamSource(Source):
     length = 0
     description = "a stream"
     has_workers = False
+    prefetches_across_epochs = False
     is_in_memory = False
 
     def __init__(self, dataset: Any, seed: int, collate: Callable[[list[Any]], Any]) -> None:

@@ -82,6 +82,8 @@ class SampleSelector:
     def forecast_replays(self, results: Sequence[Content]) -> Iterator[LocalBatch]:
         """Yield the placeholders for all results but the first."""
         for previous, result in pairwise(results):
+            if not self._feed.may_prefetch(previous.position.epoch):
+                return
             if result.position.step > previous.position.step and result.value["updates"]:
                 yield self.for_replay(previous.position, result, 0)
 
@@ -95,7 +97,7 @@ class SampleSelector:
         """Yield this member's batches after the step with ``assigned``, if the team stays as it is."""
         while True:
             position = schedule.advance(position, steps.view.id, assigned, self.epoch_size(position))
-            if is_complete(position):
+            if is_complete(position) or not self._feed.may_prefetch(position.epoch):
                 return
             assigned = steps.planner.forecast(position.epoch, self.pool(position))
             if self._allows_idle and not assigned[steps.view.rank]:
