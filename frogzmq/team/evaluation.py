@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from frogzmq.backend.buffers import dtype_name
+from frogzmq.backend.tensors.conversion import as_bytes, host_copy
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.errors import ConfigError, Mismatch
+from frogzmq.errors import ConfigError, FrogError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.limits import JSON_BYTES
 from frogzmq.fabric.wire.team import EvaluationReport, MetricTotals
@@ -29,15 +32,38 @@ logger = logging.getLogger(__name__)
 MAX_RESULT_BYTES = JSON_BYTES // 4  # of an undivided evaluation, whose JSON is escaped once more
 UNNAMED = ""  # the name of the metric if the user's function returns a single number
 _RESERVED_OPTIONS = ("batch_sampler", "sampler", "shuffle", "drop_last", "in_order")
+# The relative and absolute differences between members' scores that their hardware may explain. The second
+# pair applies after a divided evaluation, whose function may have collected only this member's predictions.
+SCORE_TOLERANCE = (0.05, 0.01)
+STRICT_SCORE_TOLERANCE = (0.02, 0.002)
+_BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 
 Notify = Callable[[events.Event], None]
+Columns = dict[Any, Tensor]  # predictions by their key in a dict, by their index in a tuple, or as UNNAMED
+
+
+class Part(NamedTuple):
+    """The samples that the member ``rank`` has evaluated, and what it has reported about them."""
+
+    rank: int
+    spans: Spans
+    summary: Any
+
+
+def modules_of(parts: Iterable[Any]) -> list[nn.Module]:
+    """Return the modules among a team's parts, and those that a part such as a moving average holds."""
+    found: list[object] = []
+    for part in parts:
+        found += [part] if isinstance(part, nn.Module) else getattr(part, "__dict__", {}).values()
+    return [module for module in found if isinstance(module, nn.Module)]
 
 
 @contextmanager
-def _evaluation_mode(model: nn.Module) -> Iterator[None]:
-    modes = [(module, module.training) for module in model.modules()]
-    model.eval()
+def _evaluation_mode(roots: list[nn.Module]) -> Iterator[None]:
+    modes = [(module, module.training) for root in roots for module in root.modules()]
     try:
+        for root in roots:
+            root.eval()
         with torch.no_grad():
             yield
     finally:
@@ -49,29 +75,30 @@ def _evaluation_mode(model: nn.Module) -> Iterator[None]:
 class Evaluation:
     """One call of ``Team.evaluate``. It keeps its partial results if the view changes."""
 
+    call = "team.evaluate()"
+
     def __init__(
         self,
-        model: nn.Module,
+        modules: list[nn.Module],
         dataset: Any,
         function: Callable[[Any], Any],
         batch_size: int,
         options: dict[str, Any],
     ) -> None:
+        call = self.call
         is_indexed = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
         if not is_indexed or isinstance(dataset, IterableDataset) or not len(dataset):
             raise ConfigError(
-                "evaluate() needs a non-empty dataset with __getitem__ and __len__, but got a "
+                f"{call} needs a non-empty dataset with __getitem__ and __len__, but got a "
                 f"{type(dataset).__name__}. Pass the dataset itself, and any DataLoader options as keywords."
             )
         if not callable(function):
-            raise ConfigError("evaluate(): The second argument must be a function that evaluates one batch.")
+            raise ConfigError(f"{call}: The second argument must be a function that evaluates one batch.")
         if not isinstance(batch_size, int) or batch_size < 1:
-            raise ConfigError(f"evaluate(): batch_size={batch_size!r} is not allowed. It must be at least 1.")
+            raise ConfigError(f"{call}: batch_size={batch_size!r} is not allowed. It must be at least 1.")
         for name in options.keys() & _RESERVED_OPTIONS:
-            raise ConfigError(
-                f"evaluate() does not accept {name}, because it uses every sample exactly once."
-            )
-        self._model = model
+            raise ConfigError(f"{call} does not accept {name}, because it uses every sample exactly once.")
+        self._modules = modules
         self._dataset = dataset
         self._function = function
         self._batch_size = batch_size
@@ -80,63 +107,176 @@ class Evaluation:
         self._parts: list[tuple[Spans, MetricTotals | str]] = []
 
     def run_alone(self) -> dict[str, Any]:
-        return self._combine([self._evaluate(self._samples, lambda event: None)])
+        return self._combine([Part(0, self._samples, self._evaluate(self._samples, lambda _: None))], None)
 
     def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, Any]:
         """Gather what all members have, and divide the missing samples among them, until none are left."""
-        if group.size > 1:
-            # No step begins with a barrier, so a member that trains instead of evaluating causes a Mismatch.
-            group.post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), None, []).wait()
-        gatherer = ReportGatherer(group)
+        gatherer = self._meet(group)
         while True:
-            reports = gatherer.gather(
-                EvaluationReport(samples=len(self._dataset), speed=speed, parts=self._parts)
-            )
-            if any(report.samples != len(self._dataset) for report in reports):
-                sizes = ", ".join(str(report.samples) for report in reports)
-                raise Mismatch(
-                    f"The members' evaluation datasets have {sizes} samples. Use the same one on all."
-                )
+            reports = self._gather(gatherer, speed)
             missing = self._samples
             accepted = []
             for rank, report in enumerate(reports):
-                for part in report.parts:
-                    if not schedule.without(part[0], missing):
-                        missing = schedule.without(missing, part[0])
-                        accepted.append(part[1])
+                for spans, summary in report.parts:
+                    if not schedule.without(spans, missing):
+                        missing = schedule.without(missing, spans)
+                        accepted.append(Part(rank, spans, summary))
                     elif rank == group.rank:
                         # This part overlaps one that another member computed in another view.
-                        self._parts = [own for own in self._parts if own[0] != part[0]]
+                        self._parts = [own for own in self._parts if own[0] != spans]
             if not missing:
-                return self._combine(accepted)
+                return self._combine(accepted, group if group.size > 1 else None)
             speeds = [report.speed for report in reports]
             share = schedule.assign(missing, schedule.count(missing), speeds, 0)[group.rank]
             if share:
                 self._parts = [*self._parts, (share, self._evaluate(share, notify))]
 
-    def _combine(self, parts: list[Any]) -> dict[str, Any]:
-        return reduce_totals(parts)
+    def _meet(self, group: GroupHandle) -> ReportGatherer:
+        if group.size > 1:
+            # No step begins with a barrier, so a member that trains instead of evaluating causes a Mismatch.
+            group.post(_BARRIER, None, []).wait()
+        return ReportGatherer(group)
+
+    def _gather(self, gatherer: ReportGatherer, speed: float) -> list[EvaluationReport]:
+        reports = gatherer.gather(
+            EvaluationReport(call=self.call, samples=len(self._dataset), speed=speed, parts=self._parts)
+        )
+        for call in {report.call for report in reports} - {self.call}:
+            raise Mismatch(
+                f"This member has called {self.call}, but another one {call}. Make the same calls on all "
+                "members, not only on the leader."
+            )
+        if any(report.samples != len(self._dataset) for report in reports):
+            sizes = ", ".join(str(report.samples) for report in reports)
+            raise Mismatch(f"The members' evaluation datasets have {sizes} samples. Use the same one on all.")
+        return reports
 
     def _evaluate(self, spans: Spans, notify: Notify) -> MetricTotals | str:
-        batches = [schedule.positions(part) for part in schedule.split(spans, self._batch_size)]
-        totals: MetricTotals = {}
         notify(events.BusyChanged(True))
-        with _evaluation_mode(self._model):
-            loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))
-            for indices in batches:
-                notify(events.LoadingChanged(True))
-                batch = next(loader)
-                notify(events.LoadingChanged(False))
-                totals = add_totals([totals, _totals_of(self._function(batch), len(indices))])
+        with _evaluation_mode(self._modules):
+            summary = self._summarize(spans, notify)
         notify(events.BusyChanged(False))
-        return totals
+        return summary
+
+    def _outputs(self, spans: Spans, notify: Notify) -> Iterator[tuple[Any, int]]:
+        """Yield what the function returns for each batch, and the size of that batch."""
+        batches = [schedule.positions(part) for part in schedule.split(spans, self._batch_size)]
+        loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))
+        for indices in batches:
+            notify(events.LoadingChanged(True))
+            batch = next(loader)
+            notify(events.LoadingChanged(False))
+            yield self._function(batch), len(indices)
+
+    def _summarize(self, spans: Spans, notify: Notify) -> MetricTotals | str:
+        """Evaluate ``spans``, and return what to report to the other members."""
+        return add_totals(_totals_of(*output) for output in self._outputs(spans, notify))
+
+    def _combine(self, parts: list[Part], group: GroupHandle | None) -> dict[str, Any]:
+        """Return the result of parts that cover the dataset. ``group`` is None if this member is alone."""
+        return reduce_totals(part.summary for part in parts)
+
+
+class Prediction(Evaluation):
+    """One call of ``Team.predict``. The reports describe the predictions, which are then broadcast."""
+
+    call = "team.predict()"
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._columns: dict[tuple[tuple[int, int], ...], Columns] = {}  # by the spans of this member's parts
+
+    @staticmethod
+    def decode(result: Columns) -> Any:
+        """Return the predictions as the function did. They are copies, because others may fetch a result."""
+        columns = {key: column.clone() for key, column in result.items()}
+        if columns.keys() == {UNNAMED}:
+            return columns[UNNAMED]
+        return tuple(columns.values()) if 0 in columns else columns
+
+    def _summarize(self, spans: Spans, notify: Notify) -> str:
+        columns = _concatenate([_columns_of(*output) for output in self._outputs(spans, notify)])
+        self._columns[tuple(spans)] = columns
+        return json.dumps([(key, dtype_name(column), column.shape) for key, column in columns.items()])
+
+    def _combine(self, parts: list[Part], group: GroupHandle | None) -> Columns:
+        pieces: dict[int, Columns] = {}  # by the index of their first sample
+        for part in parts:
+            columns = self._columns[tuple(part.spans)] if group is None else self._broadcast(part, group)
+            row = 0
+            for start, end in part.spans:
+                pieces[start] = {key: column[row : row + end - start] for key, column in columns.items()}
+                row += end - start
+        return _concatenate([pieces[start] for start in sorted(pieces)])
+
+    def _broadcast(self, part: Part, group: GroupHandle) -> Columns:
+        is_own = part.rank == group.rank
+        columns = self._columns[tuple(part.spans)] if is_own else {}
+        for key, dtype, shape in json.loads(part.summary):
+            if not is_own:
+                columns[key] = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+            data = as_bytes(columns[key])
+            descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", data.shape, root=part.rank)
+            group.post(descriptor, data if is_own else None, [] if is_own else [data]).wait()
+        return columns
+
+
+class ScoreComparison(Evaluation):
+    """One call of ``BestWeights.update``. Its result is the leader's metrics.
+
+    A score that comes from a member's own samples is wrong on the leader too, so a gross difference ends all
+    members. Only if two members that have agreed before agree again does it end just the newcomers.
+
+    Attributes:
+        has_agreed: Whether this member's score has ever been confirmed by another member's.
+    """
+
+    call = "best.update()"
+
+    def __init__(self, metrics: dict[str, float], name: str, *, is_strict: bool, has_agreed: bool) -> None:
+        super().__init__([], range(1), lambda _: None, 1, {})
+        self._metrics = metrics
+        self._name = name
+        self._tolerance = STRICT_SCORE_TOLERANCE if is_strict else SCORE_TOLERANCE
+        self.has_agreed = has_agreed
+
+    def run_alone(self) -> dict[str, Any]:
+        return self._metrics
+
+    def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, Any]:
+        self._parts = [([], json.dumps([self._metrics, self.has_agreed]))]
+        reports = self._gather(self._meet(group), speed)
+        metrics, have_agreed = zip(*(json.loads(str(report.parts[0][1])) for report in reports), strict=True)
+        scores = [values.get(self._name, math.nan) for values in metrics]
+        differing = [rank for rank, score in enumerate(scores) if not self._is_close(score, scores[0])]
+        if differing:
+            # A member that had missed the reports would repeat the call alone, and keep its score.
+            with suppress(FrogError):
+                group.post(_BARRIER, None, []).wait()
+            is_confirmed = sum(have_agreed) > 1 and not any(have_agreed[rank] for rank in differing)
+            if group.rank in differing or not is_confirmed:
+                other = scores[group.rank if group.rank in differing else differing[0]]
+                raise ConfigError(
+                    f"BestWeights: update() got {self._name}={scores[0]:.6g} on the leader, but {other:.6g} "
+                    "on another member. The score must come from the same samples on all members. A member "
+                    "sees only its share of a batch or of an evaluation. For a mean, pass the result of "
+                    "team.evaluate(). For any other score, compute it from the result of team.predict()."
+                )
+        self.has_agreed |= len(scores) - len(differing) > 1
+        return dict(metrics[0])
+
+    def _is_close(self, first: float, second: float) -> bool:
+        if not (math.isfinite(first) or math.isfinite(second)):
+            return True
+        relative, absolute = self._tolerance
+        return math.isclose(first, second, rel_tol=relative, abs_tol=absolute)
 
 
 class UndividedEvaluation(Evaluation):
     """An evaluation that only the fastest member runs, so that its metrics may be lists or any other JSON."""
 
-    def __init__(self, model: nn.Module, function: Callable[[], dict[str, Any]]) -> None:
-        super().__init__(model, range(1), lambda _: function(), 1, {})
+    def __init__(self, modules: list[nn.Module], function: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(modules, range(1), lambda _: function(), 1, {})
         self._metrics: dict[str, Any] = {}  # if this member has computed them
 
     def decode(self, result: dict[str, Any]) -> dict[str, Any]:
@@ -144,14 +284,11 @@ class UndividedEvaluation(Evaluation):
         shared: dict[str, Any] = json.loads(result[UNNAMED])
         return shared | {name: own for name, own in self._metrics.items() if shared.get(name) == str(own)}
 
-    def _combine(self, parts: list[Any]) -> dict[str, Any]:
-        return {UNNAMED: parts[0]}
+    def _combine(self, parts: list[Part], group: GroupHandle | None) -> dict[str, Any]:
+        return {UNNAMED: parts[0].summary}
 
-    def _evaluate(self, spans: Spans, notify: Notify) -> str:
-        notify(events.BusyChanged(True))
-        with _evaluation_mode(self._model):
-            self._metrics = self._function(None)
-        notify(events.BusyChanged(False))
+    def _summarize(self, spans: Spans, notify: Notify) -> str:
+        self._metrics = self._function(None)
         metrics = {name: _as_json(value) for name, value in self._metrics.items()}
         while len(encoded := json.dumps(metrics)) > MAX_RESULT_BYTES:
             largest = max(metrics, key=lambda name: len(json.dumps(metrics[name])))
@@ -170,6 +307,36 @@ def _as_json(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_as_json(item) for item in value]
     return value if isinstance(value, int | float | None) else str(value)
+
+
+def _columns_of(returned: Any, samples: int) -> Columns:
+    if isinstance(returned, Mapping):
+        columns: Columns = {str(key): value for key, value in returned.items()}
+    else:
+        columns = dict(enumerate(returned)) if isinstance(returned, tuple | list) else {UNNAMED: returned}
+    for value in columns.values():
+        if not isinstance(value, Tensor) or value.shape[:1] != (samples,):
+            found = (
+                f"the shape {list(value.shape)}" if torch.is_tensor(value) else f"a {type(value).__name__}"
+            )
+            raise ConfigError(
+                "team.predict(): The function must return a tensor, or a tuple or dict of tensors, with one "
+                f"row for each sample. For a batch of {samples}, it returned {found}."
+            )
+    return {key: host_copy(value) for key, value in columns.items()}
+
+
+def _concatenate(pieces: list[Columns]) -> Columns:
+    """Join the rows of ``pieces``. Their dtypes may differ, because members may differ in autocast."""
+    shapes = [{key: list(column.shape[1:]) for key, column in piece.items()} for piece in pieces]
+    for other in shapes:
+        if other != shapes[0]:
+            first, second = (shape.get(UNNAMED, shape) for shape in (shapes[0], other))
+            raise ConfigError(
+                f"team.predict(): The function returned rows of the shape {first} for one batch, but "
+                f"{second} for another. Pad them to a fixed shape."
+            )
+    return {key: torch.cat([piece[key] for piece in pieces]) for key in pieces[0]}
 
 
 def _totals_of(returned: Any, samples: int) -> MetricTotals:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Literal, Protocol, runtime_checkable
-from weakref import WeakKeyDictionary, WeakSet, proxy
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor, nn
 
@@ -31,7 +31,7 @@ from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.division import BatchSizes, Division, as_division, check_integer
-from frogzmq.team.evaluation import UNNAMED, Evaluation, UndividedEvaluation
+from frogzmq.team.evaluation import UNNAMED, Evaluation, Prediction, UndividedEvaluation, modules_of
 from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.launch.names import team_name
@@ -231,13 +231,13 @@ class Team:
         self._loop: TrainingLoop | None = None
         self._iterators: WeakSet[Batches] = WeakSet()
         self._skipped = (0, 0, 0)  # the arguments of ``_skip_to``
+        self._evaluated_step: int | None = None  # of the latest call of ``evaluate``
         self._attach_best_weights()
 
     def _attach_best_weights(self) -> None:
-        team = proxy(self)  # a reference cycle would keep the model in memory
         for part in self._state.parts.values():
             if isinstance(part, BestWeights):
-                part._attach(self._state.parts, lambda: team._loop.position.step if team._loop else 0)
+                part._attach(self)
 
     def batches(  # noqa: PLR0913  the options are independent keywords
         self,
@@ -479,11 +479,14 @@ class Team:
         stopping. Before the backward pass, outside the loop, and with DiLoCo, each member evaluates the whole
         dataset by itself.
 
+        `function` sees only this member's share of the samples, so do not collect anything in it. For a score
+        that is not a mean, such as an AUC, use `predict`.
+
         Args:
             dataset: A map-style dataset that is identical on all members.
             function: Takes a batch, and returns its mean as a number, a tensor, or a dict of those. To weight
                 batches by tokens instead of samples, return a tuple `(mean, weight)`. It runs under
-                `torch.no_grad()`, with the model in evaluation mode.
+                `torch.no_grad()`, with all of the team's modules in evaluation mode.
             batch_size: The most samples that this member evaluates at once. It can differ between members.
             **loader: Options for the `DataLoader`, such as `collate_fn`.
 
@@ -501,13 +504,50 @@ class Team:
                 plateau_scheduler.step(val_loss)
             ```
         """
-        evaluation = Evaluation(self.model, dataset, function, batch_size, loader)
-        values = self._loop.evaluate(evaluation) if self._loop else evaluation.run_alone()
+        self._evaluated_step = self.step
+        values = self._run(Evaluation(self._modules(), dataset, function, batch_size, loader))
         return values[UNNAMED] if values.keys() == {UNNAMED} else values
+
+    def predict(
+        self, dataset: Any, function: Callable[[Any], Any], batch_size: int = 32, **loader: Any
+    ) -> Any:
+        """Compute predictions for a whole dataset, dividing the work among the members.
+
+        It follows the rules of `evaluate`, but every member gets the predictions instead of a mean.
+
+        Args:
+            dataset: A map-style dataset that is identical on all members.
+            function: Takes a batch, and returns a tensor, or a tuple or dict of tensors. Each must have one
+                row for each sample, and rows of the same shape in every batch.
+            batch_size: The most samples that this member evaluates at once. It can differ between members.
+            **loader: Options for the `DataLoader`, such as `collate_fn`.
+
+        Returns:
+            A tensor, tuple or dict like that of `function`, with all rows in the dataset's order, on the CPU.
+
+        Raises:
+            ConfigError: If an argument or the result of `function` is invalid.
+            Mismatch: If the members predict at different steps or have datasets of different sizes.
+
+        Example:
+            ```python
+            if team.is_epoch_end:
+                logits, labels = team.predict(val_set, lambda batch: (model(batch[0]), batch[1]))
+                best.update(roc_auc_score(labels, logits))
+            ```
+        """
+        prediction = Prediction(self._modules(), dataset, function, batch_size, loader)
+        return prediction.decode(self._run(prediction))
+
+    def _modules(self) -> list[nn.Module]:
+        return modules_of([self.model, *self._state.parts.values()])
+
+    def _run(self, evaluation: Evaluation) -> dict[str, Any]:
+        return self._loop.evaluate(evaluation) if self._loop else evaluation.run_alone()
 
     def _evaluate_on_one(self, function: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Run an integration's evaluation on the fastest member, and return its metrics on all."""
-        evaluation = UndividedEvaluation(self.model, function)
+        evaluation = UndividedEvaluation(self._modules(), function)
         return evaluation.decode(self._running.evaluate(evaluation))
 
     def stop(self) -> None:
@@ -570,6 +610,11 @@ class Team:
         if self._loop is None:
             raise ConfigError(NOT_JOINED)
         return self._loop
+
+    @property
+    def _completed_steps(self) -> int:
+        """The number of steps so far, including the current one after its backward pass."""
+        return self._loop.position.step if self._loop else 0
 
     @property
     def step(self) -> int:

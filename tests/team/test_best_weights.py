@@ -8,11 +8,14 @@ from functools import partial
 import pytest
 import torch
 from support.team.members import note
+from support.team.scripted import hold
 from torch import nn
 
 import frogzmq
 from frogzmq.diloco import DiLoCo
 from frogzmq.fabric.client.progress import progress
+from frogzmq.team.state import best as best_module
+from frogzmq.team.state.content import describe
 
 DATA = torch.ones(14, 1)  # an epoch has three steps of four samples, and one of two
 
@@ -133,3 +136,185 @@ def test_mistakes_are_refused():
         frogzmq.Team(model, optimizer, best=best, exchange=DiLoCo(model, every=2))
     with pytest.raises(frogzmq.ConfigError, match="not available with DiLoCo"):
         _ = frogzmq.Team(model, optimizer, exchange=DiLoCo(model, every=2)).epoch_loss
+
+
+# ------------------------------------------------------------------------------ frozen parameters
+def distill(first_change, checkpoint=None, initial=0.0):
+    """Add 1 to a student in each step, and to one value of a teacher from ``first_change`` on.
+
+    The best score is after 6 steps.
+    """
+    model = nn.ModuleDict({name: nn.Linear(1, 200, bias=False) for name in ("student", "teacher", "base")})
+    for weight in model.parameters():
+        nn.init.constant_(weight, initial)
+    model.requires_grad_(False).student.requires_grad_(True)
+    optimizer = torch.optim.SGD(model.student.parameters(), lr=1.0)
+    best = frogzmq.BestWeights(model)
+    team = frogzmq.Team(model, optimizer, best, checkpoint=checkpoint)
+    for x in team.batches(torch.ones(99, 1), global_batch_size=4, steps=16):
+        team.backward(-model.student(x).sum(1).mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if team.step >= first_change:
+            model.teacher.weight.data[1] += 1  # a sample of the values would miss this one
+        best.update(abs(team.step - 5))
+    state = best.state_dict()
+    best.restore()
+    values = [round(module.weight[1].item(), 3) for module in model.values()]
+    return values, sorted(state["weights"]), describe(state)
+
+
+@pytest.mark.parametrize("event", ["join", "resume"])
+@pytest.mark.parametrize(("first_change", "teacher"), [(0, 6), (7, 0), (13, 0)])
+def test_a_frozen_teacher_is_restored_and_the_base_is_omitted(
+    scripted, tmp_path, event, first_change, teacher
+):
+    (first,) = scripted.start(partial(distill, first_change, tmp_path))
+    scripted.run_to(9)
+    if event == "join":
+        late = scripted.join(partial(distill, first_change, initial=7.0))
+        scripted.finish()
+        assert first.value == late.value
+    else:
+        scripted.request_stop()
+        scripted.finish()
+        (late,) = scripted.run(partial(distill, first_change, tmp_path))
+    assert late.value[:2] == ([6, teacher, 0], ["student.weight", "teacher.weight"])
+
+
+def test_a_large_base_is_only_sampled_and_a_late_change_of_it_is_refused(monkeypatch):
+    monkeypatch.setattr(best_module, "SPARE_VALUES", 0)
+    sizes = []
+    digest = best_module.tensor_digest
+    monkeypatch.setattr(best_module, "tensor_digest", lambda each: sizes.append(each.numel()) or digest(each))
+    model = nn.Sequential(nn.Linear(99, 99).requires_grad_(False), nn.Linear(1, 1))
+    best, optimizer, _team = attached(model)
+    optimizer.step()
+    best.update(2.0)
+    assert max(sizes) <= 64
+    model[0].weight.data += 1
+    with pytest.raises(frogzmq.ConfigError, match=r"frozen parameter 0\.weight began to change"):
+        best.restore()
+    best.update(1.0)
+    expected = model[0].weight.clone()
+    model[0].weight.data += 1
+    model.double()  # a cast does not count as a change of the bias
+    best.restore()
+    assert torch.equal(model[0].weight.float(), expected)
+
+
+def test_a_layer_that_a_second_optimizer_unfreezes_is_restored(monkeypatch):
+    monkeypatch.setattr(best_module, "SPARE_VALUES", 0)
+    model = nn.Sequential(nn.Linear(9, 9).requires_grad_(False), nn.Linear(9, 1))
+    optimizers = [torch.optim.SGD(layer.parameters(), lr=1.0) for layer in reversed(model)]
+    best = frogzmq.BestWeights(model)
+    _team = frogzmq.Team(model, *optimizers, best)
+    best.update(1.0)
+    expected = model[0].weight.clone()
+    model.requires_grad_(True)(torch.ones(9)).backward()
+    optimizers[1].step()
+    best.restore()
+    assert torch.equal(model[0].weight, expected)
+
+
+class Annealed(nn.Linear):
+    temperature = 1.0
+
+    def get_extra_state(self):
+        return self.temperature
+
+    def set_extra_state(self, state):
+        self.temperature = state
+
+
+def test_an_extra_state_is_restored_even_by_a_compiled_copy():
+    best, _, _team = attached(Annealed(1, 1))
+    best.update(1.0)
+    model = Annealed(1, 1)
+    model.temperature = 0.5
+    other = frogzmq.BestWeights(torch.compile(model, backend="eager"))
+    other.load_state_dict(best.state_dict())
+    other.restore()
+    assert model.temperature == 1
+
+
+def test_a_state_without_a_description_still_loads():
+    model = nn.Sequential(nn.Linear(1, 1).requires_grad_(False), nn.Linear(1, 1, bias=False))
+    best, optimizer, _team = attached(model)
+    weights = {"1.weight": torch.full((1, 1), 3.0)}
+    best.load_state_dict({"weights": weights, "metrics": {"val_loss": 1}, "step": 4, "evaluations_since": 0})
+    optimizer.step()
+    best.restore()
+    assert model[1].weight.item() == 3
+    assert best.state_dict()["weights"].keys() == weights.keys()
+
+
+# ------------------------------------------------------------------------------ scores
+def score_with(score, *, every=1, evaluates=False, is_held=False):
+    """Pass ``score(step)`` to ``update``, and note the best score after each call."""
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    if is_held:
+        optimizer.register_load_state_dict_post_hook(lambda _: hold())
+    best = frogzmq.BestWeights(model)
+    team = frogzmq.Team(model, optimizer, best)
+    for x in team.batches(torch.ones(99, 1), global_batch_size=6, steps=8):
+        team.backward(model(x).mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if evaluates:
+            team.evaluate(DATA, torch.mean)
+        if team.step % every == 0:
+            best.update(score(team.step))
+            note(best.score)
+    if best.score is not None:
+        best.restore()
+    return best.step, best.evaluations_since
+
+
+@pytest.mark.parametrize(
+    ("leaders", "others", "expected"),
+    [(1.0, 0.97, (1, 7)), (1e-4, -1e-4, (1, 7)), (math.nan, math.nan, (0, 8))],
+    ids=["rounding", "near 0", "nan"],
+)
+def test_members_adopt_the_leaders_score(scripted, leaders, others, expected):
+    (leader,) = scripted.start(partial(score_with, lambda _: leaders))
+    scripted.run_to(2)
+    other = scripted.join(partial(score_with, lambda _: others))
+    scripted.finish()
+    assert leader.value == other.value == expected
+
+
+def test_a_replaying_member_adopts_the_score_whatever_its_own(scripted):
+    (leader,) = scripted.start(partial(score_with, lambda step: -step))
+    scripted.run_to(2)
+    other = scripted.join(partial(score_with, lambda step: 99 if step < 4 else -step, is_held=True))
+    scripted.run_to(5, leader)
+    other.release()
+    scripted.catch_up(other)
+    scripted.finish()
+    assert other.notes == [-2, -3, -4, -5, -6, -7]
+
+
+@pytest.mark.parametrize(("other", "evaluates"), [(0.5, False), (math.nan, False), (0.97, True)])
+def test_a_grossly_different_score_ends_all_members_before_it_is_stored(scripted, other, evaluates):
+    scores = [lambda _: 1.0, lambda _: 1.0, lambda _: other]
+    for member in scripted.run(*(partial(score_with, score, evaluates=evaluates) for score in scores)):
+        assert all(text in member.error for text in ("ConfigError", "1 on", str(other), "team.predict()"))
+        assert not member.notes
+
+
+def test_a_joining_member_ends_alone_if_two_others_confirm_the_score(scripted):
+    team = scripted.start(*[partial(score_with, lambda step: -step)] * 2)
+    scripted.run_to(2)
+    late = scripted.join(partial(score_with, lambda _: 99))
+    scripted.finish()
+    assert "but 99 on another member" in late.error
+    assert [member.value for member in team] == [(8, 0)] * 2
+
+
+@pytest.mark.parametrize("every", [1, 5])
+def test_steps_after_the_last_evaluation_are_reported(scripted, every):
+    (member,) = scripted.run(partial(score_with, lambda step: step, every=every))
+    assert ("had no evaluation" in member.log) == (every == 5)
+    assert ("The last 2 steps of 8" in member.log) == (every == 5)

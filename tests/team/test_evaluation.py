@@ -1,4 +1,4 @@
-"""``Team.evaluate``."""
+"""``Team.evaluate`` and ``Team.predict``."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from support.team.loops import (
 )
 from support.team.members import crash, note
 from support.team.scripted import current_member, hold
+from torch import nn
 from torch.utils.data import default_collate
 
 import frogzmq
@@ -159,3 +160,115 @@ def test_evaluating_only_on_the_leader_is_explained(scripted, exchange):
 def test_evaluating_only_on_the_leader_after_the_last_step_does_not_hang(scripted):
     team = scripted.run(*[partial(evaluate_on_the_leader, "exact", 3)] * 2)
     check_finished(*team)
+
+
+class Average:
+    """A moving average that holds a module instead of being one."""
+
+    def __init__(self):
+        self.module = nn.Dropout()
+        self.state_dict, self.load_state_dict = self.module.state_dict, self.module.load_state_dict
+
+
+@pytest.mark.parametrize("method", ["evaluate", "predict"])
+def test_all_modules_of_the_team_are_in_evaluation_mode_and_get_their_modes_back(method):
+    model, holder = nn.Linear(1, 1), Average()
+    average = nn.Sequential(model, nn.Dropout(), nn.Dropout().eval())
+    team = frogzmq.Team(model, torch.optim.SGD(model.parameters()), average, holder)
+    modules = [*average.modules(), holder.module]
+
+    def function(batch):
+        assert not any(module.training for module in modules)
+        return batch
+
+    getattr(team, method)(torch.ones(1), function)
+    assert [module.training for module in modules] == [True, True, True, False, True]
+
+
+def predict_after_each_epoch(*, dies=False, is_held=False, dtype=torch.float32):
+    trainer = Trainer("exact")
+    team = trainer.team
+    if is_held:
+        trainer.optimizer.register_load_state_dict_post_hook(lambda _: hold())
+
+    def function(batch):
+        if dies and team.epoch == 1:
+            crash()
+        seen.extend(batch[2].tolist())
+        return {"output": trainer.model(batch[0]), "index": batch[2].to(dtype)}
+
+    for batch in team.batches(ROWS, BATCH, 4):
+        trainer.train_on(batch)
+        if team.is_epoch_end:
+            seen = []
+            values = team.predict(VALIDATION, function, batch_size=5)
+            assert values["index"].tolist() == list(range(len(VALIDATION)))
+            torch.testing.assert_close(values["output"], trainer.model(default_collate(VALIDATION)[0]))
+            values["index"].zero_()  # it must not reach a member that replays this step
+            note({"step": team.step, "seen": seen})
+    return trainer.result()
+
+
+def test_predictions_are_divided_and_arrive_in_order_despite_a_failure(scripted):
+    *survivors, killed = scripted.run(
+        predict_after_each_epoch,
+        partial(predict_after_each_epoch, dtype=torch.bfloat16),
+        partial(predict_after_each_epoch, dies=True),
+    )
+    check_finished(*survivors)
+    assert killed.was_killed
+    for step, team in ((3, scripted.all), (7, survivors)):
+        parts = [evaluations(member, "seen")[step] for member in team]
+        assert all(parts)
+        assert sorted(index for part in parts for index in part) == list(range(len(VALIDATION)))
+
+
+def test_a_replaying_member_gets_the_predictions_without_computing_any(scripted):
+    (first,) = scripted.start(predict_after_each_epoch)
+    scripted.run_to(2)
+    joiner = scripted.join(partial(predict_after_each_epoch, is_held=True))
+    scripted.run_to(6, first)
+    joiner.release()
+    scripted.catch_up(joiner)
+    scripted.finish()
+    check_finished(first, joiner)
+    assert evaluations(joiner, "seen")[3] == []
+
+
+def lone_team():
+    model = nn.Linear(1, 1)
+    return frogzmq.Team(model, torch.optim.SGD(model.parameters()))
+
+
+@pytest.mark.parametrize("function", [lambda x: x, lambda x: (x,), lambda x: (x > 3, x[:, None])])
+def test_predictions_have_the_form_that_the_function_returns(function):
+    data = torch.arange(7)
+    predictions = lone_team().predict(data, function, batch_size=3)
+    assert type(predictions) is type(function(data))
+    torch.testing.assert_close(predictions, function(data))
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (lambda x: x.sum(), r"For a batch of 3, it returned the shape \[\]"),
+        (lambda x: {"label": x.tolist()}, "it returned a list"),
+        (lambda x: x.expand(len(x), -1), r"rows of the shape \[3\] for one batch, but \[1\] for another"),
+    ],
+)
+def test_predictions_without_one_equal_row_per_sample_are_refused(function, message):
+    with pytest.raises(frogzmq.ConfigError, match=message):
+        lone_team().predict(torch.arange(7), function, batch_size=3)
+
+
+def test_different_calls_are_named(scripted):
+    def call(method):
+        trainer = Trainer("exact")
+        for batch in trainer.team.batches(ROWS, BATCH):
+            trainer.train_on(batch)
+            getattr(trainer.team, method)(torch.ones(4), lambda x: x, batch_size=1)
+
+    team = scripted.run(partial(call, "evaluate"), partial(call, "predict"))
+    errors = [member.error for member in team if member.error]
+    assert errors
+    assert all("team.evaluate()" in error and "team.predict()" in error for error in errors)

@@ -233,10 +233,15 @@ class StepReport(MetricsModel):
 class EvaluationReport(MetricsModel):
     """What each member sends to all other members in every exchange of a shared evaluation."""
 
+    call: Name  #: What the script has called, such as ``team.evaluate()``. It must be equal on all members.
     samples: U63  #: Length of the dataset. It must be equal on all members.
     speed: PerSecond  #: Training samples per second; 0 if unknown.
     parts: list[tuple[SampleSpans, MetricTotals | str]]
-    """The samples that it has evaluated, and their totals. An undivided evaluation has JSON instead."""
+    """The samples that it has evaluated, and their totals.
+
+    Other calls have JSON instead: an undivided evaluation's metrics, a score to compare, or the dtypes and
+    shapes of predictions, which are broadcast afterward.
+    """
 
 
 class Readiness(IntEnum):

@@ -55,8 +55,8 @@ class TrainerProgress:
     """Gives a team the state that a Trainer would otherwise restore from its own checkpoint directory.
 
     Attributes:
-        best_weights: With ``load_best_model_at_end``, the best trainable weights so far. A member that joined
-            after their step does not have them on its disk.
+        best_weights: With ``load_best_model_at_end``, the best weights so far. A member that joined after
+            their step does not have them on its disk.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -74,6 +74,7 @@ class TrainerProgress:
         ]
         # The history grows without bound, so it is a tensor, which is sent in chunks.
         encoded = json.dumps(history, sort_keys=True, default=str).encode()
+        best_weights, description = self.best_weights.state()
         return {
             "state": {name: getattr(state, name) for name in _STATE_FIELDS},
             "log_history": torch.frombuffer(bytearray(encoded), dtype=torch.uint8),
@@ -81,7 +82,8 @@ class TrainerProgress:
             "callbacks": {
                 name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()
             },
-            "best_weights": self.best_weights.tensors,
+            "best_weights": best_weights,
+            "weights_description": description,
             "modules": self.modules.state_dict(),
         }
 
@@ -94,7 +96,7 @@ class TrainerProgress:
         for name, callback in self._callbacks().items():
             for attribute, value in saved["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
-        self.best_weights.load(saved["best_weights"])
+        self.best_weights.load(saved["best_weights"], saved.get("weights_description", {}))
         self.modules.load_state_dict(saved.get("modules", {}))
 
     def _callbacks(self) -> dict[str, Any]:
