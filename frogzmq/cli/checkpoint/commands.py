@@ -31,9 +31,15 @@ def export(
             "Default: the run of JOB that saved a checkpoint last.",
         ),
     ] = "",
+    last: Annotated[
+        bool, typer.Option("--last", help="Write the last weights even if the run has kept the best ones.")
+    ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
     """Write the model weights in the newest checkpoint of a Team as a safetensors file.
+
+    They are the best weights if the run has kept them, with BestWeights or a Trainer's
+    load_best_model_at_end, and otherwise the last ones.
 
     Run it on any paired machine, during or after training. It does not need torch. The weights are fetched
     from all machines that have the checkpoint and a running peer. A checkpoint directory is read directly,
@@ -41,7 +47,7 @@ def export(
     """
     from frogzmq.cli.checkpoint.export import export_weights
 
-    export_weights(job, file, run, runtime)
+    export_weights(job, file, run, runtime, last=last)
 
 
 @app.command("list")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from frogzmq.base.digests import digest_chunk
@@ -29,16 +29,66 @@ MAX_ATTEMPTS = 6
 _MODEL_KEYS = (("model",), ("app", "model"), ("app_state", "model"))
 
 
+def _plain_tensors(state: StateManifest, *keys: str) -> dict[str, TensorEntry]:
+    """Return the tensors under ``keys``, with the names that they have without ``torch.compile``."""
+    named = states.named_tensors(state, *keys)
+    return {name.replace("_orig_mod.", ""): entry for name, entry in named.items()}
+
+
+@dataclass(frozen=True)
+class _BestCopy:
+    """The best weights in a checkpoint, as ``WeightCopy.state`` describes them.
+
+    Attributes:
+        part: The key of the team's module that they belong to.
+        names: The names of ``tensors``, by their keys in that module's state dict.
+        lost: The tensors that may have changed since, but are not among the ``tensors``.
+    """
+
+    tensors: dict[str, TensorEntry]
+    step: int
+    part: str
+    names: dict[str, str]
+    lost: list[str]
+
+
+def _best_copies(state: StateManifest) -> list[_BestCopy]:
+    copies = []
+    for key, tree in states.children(state.tree).items():
+        fields = states.children(tree)
+        if "evaluations_since" in fields:  # BestWeights
+            tensors, step = _plain_tensors(state, key, "weights"), fields.get("step")
+        else:  # possibly a Trainer's progress
+            tensors = _plain_tensors(state, key, "best_weights")
+            step = states.subtree(tree, "state", "best_global_step")
+        if tensors and isinstance(step, int):
+            description = states.children(fields.get("weights_description"))
+            names = states.children(description.get("names"))
+            lost = [*states.children(description.get("lost")).values()]
+            lost += states.named_tensors(state, key, "weights_description", "extra_states")
+            copies.append(_BestCopy(tensors, step, description.get("part", "model"), names, lost))
+    return copies
+
+
 @dataclass(frozen=True)
 class _Weights:
-    """The model in a checkpoint. ``omitted`` are the names of the frozen tensors that were not saved."""
+    """The model in a checkpoint.
+
+    Attributes:
+        omitted: The names of the frozen tensors that were not saved.
+        step: The number of steps that the tensors were trained for.
+        note: What to tell the user about which weights these are.
+    """
 
     state: StateManifest
     tensors: dict[str, TensorEntry]
     omitted: list[str]
+    step: int
+    note: str = ""
 
     @classmethod
-    def of(cls, state: StateManifest) -> _Weights:
+    def of(cls, state: StateManifest, last: bool) -> _Weights:
+        """Return the best weights if the run has kept them and ``last`` is false, and else the last ones."""
         keys = next((path for path in _MODEL_KEYS if states.subtree(state.tree, *path)), None)
         if keys is None:
             raise ConfigError(
@@ -46,22 +96,41 @@ class _Weights:
                 f"{', '.join(states.children(state.tree)) or 'values without keys'}. Load it with "
                 "Checkpoint.reader() instead."
             )
-        named = states.named_tensors(state, *keys).items()
-        tensors = {name.replace("_orig_mod.", ""): entry for name, entry in named}  # as without torch.compile
         omitted = states.children(states.subtree(state.tree, METADATA_KEY, OMITTED_KEY))
-        return cls(state, tensors, list(omitted))
+        weights = cls(state, _plain_tensors(state, *keys), list(omitted), state.position.step)
+        copies = [] if last else _best_copies(state)
+        return weights._restore(min(copies, key=lambda copy: copy.part != "model")) if copies else weights
+
+    def _restore(self, best: _BestCopy) -> _Weights:
+        """Return the state dict that the part of ``best`` would have after ``BestWeights.restore()``."""
+        if best.lost or best.tensors.keys() - best.names.values():
+            raise ConfigError(
+                f"The run has kept the best weights, from step {best.step}, but they cannot be exported: "
+                "its checkpoint is from an earlier release, or does not describe all of them. Pass --last to "
+                "export the last weights. For the best, resume the run, and save the model in the script."
+            )
+        tensors = {name: best.tensors[source] for name, source in best.names.items()}
+        of_model = best.part == "model"
+        subject = "the best weights" if of_model else f"the best weights of the team's {best.part!r}"
+        return replace(
+            self,
+            tensors=(self.tensors if of_model else _plain_tensors(self.state, best.part)) | tensors,
+            omitted=[name for name in self.omitted if of_model and name not in tensors],
+            step=best.step,
+            note=f"These are {subject}. For the model's last ones, from step {self.step}, pass --last.",
+        )
 
     def write(self, path: Path, read_chunk: states.ReadChunk) -> None:
-        position = self.state.position
-        metadata = {"step": str(position.step), "run_id": position.run_id}
+        metadata = {"step": str(self.step), "run_id": self.state.position.run_id}
         with ProgressBars() as bars:
-            progress = bars.reporter(f"Exporting step {position.step}")
+            progress = bars.reporter(f"Exporting step {self.step}")
             states.write_safetensors(path, self.tensors, read_chunk, metadata=metadata, progress=progress)
 
     def report(self, path: Path, source: str) -> None:
         size = format_bytes(sum(map(states.tensor_bytes, self.tensors.values())))
-        step = self.state.position.step
-        print(f"Wrote {len(self.tensors)} tensors ({size}) from step {step} of {source} to {path}.")
+        print(f"Wrote {len(self.tensors)} tensors ({size}) from step {self.step} of {source} to {path}.")
+        if self.note:
+            print_note(self.note)
         if self.omitted:
             print_note(
                 f"The file lacks {len(self.omitted)} frozen tensors, such as {self.omitted[0]}, which "
@@ -90,18 +159,18 @@ def _check_destination(path: Path) -> None:
             raise ConfigError(f"{path} exists and is not a safetensors file. {remedy}")
 
 
-def export_weights(name: str, path: Path, run_id: str, runtime: Path | None) -> None:
+def export_weights(name: str, path: Path, run_id: str, runtime: Path | None, *, last: bool) -> None:
     """Export the newest intact checkpoint of the job or the checkpoint directory ``name``."""
     path = expand_path(path, environment(), "FILE")
     _check_destination(path)
     directory = _checkpoint_directory(name)
     if directory is None:
         with StoreClient(runtime) as client, Store.of_peer(runtime) as store:
-            _export_job(client, store, CheckpointCatalog(client, runtime), name, run_id, path)
+            _export_job(client, store, CheckpointCatalog(client, runtime), name, run_id, path, last)
     elif run_id:
         raise ConfigError(f"--run selects a run of a job, but {name} is a checkpoint directory.")
     else:
-        _export_directory(directory, path)
+        _export_directory(directory, path, last)
 
 
 # ------------------------------------------------------------------------------ from a directory
@@ -114,14 +183,14 @@ def _checkpoint_directory(name: str) -> CheckpointFiles | None:
     return None
 
 
-def _export_directory(files: CheckpointFiles, path: Path) -> None:
+def _export_directory(files: CheckpointFiles, path: Path, last: bool) -> None:
     def read_chunk(digest: str) -> bytes | None:
         data = files.read_chunk(digest)
         return data.tobytes() if data is not None and digest_chunk(data).hex() == digest else None
 
     def export(state: StateManifest) -> _Weights | None:
         try:
-            weights = _Weights.of(state)
+            weights = _Weights.of(state, last)
             weights.write(path, read_chunk)
         except (IntegrityError, WireError):
             return None
@@ -141,7 +210,13 @@ def _export_directory(files: CheckpointFiles, path: Path) -> None:
 
 # ------------------------------------------------------------------------------ from the peers
 def _export_job(
-    client: StoreClient, store: Store, catalog: CheckpointCatalog, name: str, run_id: str, path: Path
+    client: StoreClient,
+    store: Store,
+    catalog: CheckpointCatalog,
+    name: str,
+    run_id: str,
+    path: Path,
+    last: bool,
 ) -> None:
     """Try the checkpoints of one run, newest first. If it is still training, new ones replace the old."""
     runs = catalog.runs_of(name, run_id)
@@ -161,7 +236,7 @@ def _export_job(
             break
         tried.add(listing.digest)
         try:
-            weights = _export_listing(client, store, listing, path)
+            weights = _export_listing(client, store, listing, path, last)
         except ConfigError:
             raise
         except FrogError as error:
@@ -178,9 +253,9 @@ def _export_job(
     )
 
 
-def _export_listing(client: StoreClient, store: Store, listing: Listing, path: Path) -> _Weights:
+def _export_listing(client: StoreClient, store: Store, listing: Listing, path: Path, last: bool) -> _Weights:
     manifest, index = client.read_manifest(listing.digest, list(listing.holders), timeout_s=STALL_TIMEOUT_S)
-    weights = _Weights.of(states.from_content(manifest, index))
+    weights = _Weights.of(states.from_content(manifest, index), last)
 
     def fetch(chunks: list[ChunkRef], on_chunk: Callable[[str, bytes], None]) -> None:
         holders = {peer: [chunk.digest for chunk in chunks] for peer in listing.holders}
