@@ -237,7 +237,7 @@ class Team:
     def _attach_best_weights(self) -> None:
         for part in self._state.parts.values():
             if isinstance(part, BestWeights):
-                part._attach(self)
+                part._attach(self, self._state.parts)
 
     def batches(  # noqa: PLR0913  the options are independent keywords
         self,
@@ -504,7 +504,7 @@ class Team:
                 plateau_scheduler.step(val_loss)
             ```
         """
-        self._evaluated_step = self.step
+        self._evaluated_step = self._completed_steps
         values = self._run(Evaluation(self._modules(), dataset, function, batch_size, loader))
         return values[UNNAMED] if values.keys() == {UNNAMED} else values
 

@@ -7,7 +7,7 @@ import math
 import weakref
 from collections.abc import Mapping
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -20,14 +20,11 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.wire.team import Position
 from frogzmq.streaming.tensor import StreamedTensor
-from frogzmq.team.evaluation import ScoreComparison
+from frogzmq.team.evaluation import Evaluation, ScoreComparison
 from frogzmq.team.metrics import as_number
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import WATCHED_VALUES
-
-if TYPE_CHECKING:
-    from frogzmq.team.team import Team
 
 logger = logging.getLogger(__name__)
 
@@ -227,6 +224,17 @@ def _constant_parameters(model: nn.Module) -> set[Tensor]:
     return constant
 
 
+class _Team(Protocol):
+    """What ``BestWeights`` uses of ``Team``. Importing that class here would be circular."""
+
+    _evaluated_step: int | None
+
+    @property
+    def _completed_steps(self) -> int: ...
+
+    def _run(self, evaluation: Evaluation) -> dict[str, Any]: ...
+
+
 class BestWeights:
     """Keeps a model's best weights and their score, and counts the evaluations since, for early stopping.
 
@@ -283,16 +291,15 @@ class BestWeights:
         self._metric = metric
         self._sign = 1 if mode == "max" else -1
         self._min_delta = abs(as_number(min_delta, "BestWeights: min_delta"))
-        self._team: weakref.ref[Team] | None = None  # a reference cycle would keep the model in memory
+        self._team: weakref.ref[_Team] | None = None  # a reference cycle would keep the model in memory
         self._has_agreed = False  # see ``ScoreComparison``
         self._scored_step: int | None = None  # the number of steps before the latest evaluation
         self._metrics: dict[str, float] = {}  # of the best evaluation
         self.step = 0
         self.evaluations_since = 0
 
-    def _attach(self, team: Team) -> None:
-        """Begin to serve ``team``, which has this object in its state."""
-        parts = team._state.parts
+    def _attach(self, team: _Team, parts: Mapping[str, Any]) -> None:
+        """Begin to serve ``team``, which has these ``parts`` in its state."""
         modules = {key: part for key, part in parts.items() if isinstance(part, nn.Module)}
         own = set(self._model.parameters())
         if own - {weight for module in modules.values() for weight in module.parameters()}:
@@ -338,7 +345,7 @@ class BestWeights:
                 "those as BestWeights(model, metric=NAME)."
             )
         metrics = {name: as_number(value, f"BestWeights: {name}") for name, value in values.items()}
-        is_strict = team._evaluated_step == team.step
+        is_strict = team._evaluated_step == team._completed_steps
         comparison = ScoreComparison(metrics, self._metric, is_strict=is_strict, has_agreed=self._has_agreed)
         metrics = team._run(comparison)
         self._has_agreed = comparison.has_agreed
