@@ -5,15 +5,12 @@ By default only the first machine saves. The others would keep their last weight
 
 from __future__ import annotations
 
-import logging
 import os
 from functools import wraps
 from pathlib import Path
 from typing import Any
 
 from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE
-
-logger = logging.getLogger("frogzmq.programs.best_model")
 
 
 def _is_private(path: str) -> bool:
@@ -31,16 +28,18 @@ def _is_private(path: str) -> bool:
     return job is not None and Path(path).resolve().is_relative_to(Path(job).resolve())
 
 
-def _warn_if_best_is_missing(trainer: Any) -> None:
-    step = getattr(trainer.state, "best_global_step", None)
-    best = trainer.state.best_model_checkpoint or Path(trainer.args.output_dir, f"checkpoint-{step}")
-    if step and trainer.args.process_index > 0 and not any(Path(best).rglob("*model*")):
-        logger.warning(
-            "frogzmq: Warning: This machine has no weights in %s, so it keeps the last model instead of the "
-            "best one, and the scores of later evaluations are wrong. Set save_on_each_node=True, or use an "
-            "output_dir that all machines share.",
-            best,
-        )
+def _broadcast_model(trainer: Any) -> None:
+    """Give all ranks the first one's model, because they may not have found the best checkpoint."""
+    import torch
+
+    if not isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel):
+        return
+    model = trainer.model
+    persistent = model.state_dict().keys()
+    tensors = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    tensors += [buffer for name, buffer in model.named_buffers() if name in persistent]
+    for tensor in tensors:
+        torch.distributed.broadcast(tensor.detach(), 0)
 
 
 def patch_trainer(module: Any) -> None:
@@ -55,7 +54,7 @@ def patch_trainer(module: Any) -> None:
         if _is_private(trainer.args.output_dir):
             trainer.args.save_on_each_node = True
         output = stock_train(trainer, *args, **kwargs)
-        _warn_if_best_is_missing(trainer)
+        _broadcast_model(trainer)
         return output
 
     module.Trainer.train = train

@@ -42,11 +42,9 @@ json.dump(scores, open("scores.json", "w"))
 """
 
 
-def test_each_machine_loads_the_best_model_or_says_that_it_cannot(frogzmq, tmp_path):
+def test_each_machine_loads_the_best_model(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(PROGRAM)
-    text = frogzmq("run", "--as-backend", "--nproc-per-node", "2", "train.py").finish()
-    errors = json.loads((tmp_path / "machine0/job/scores.json").read_text())
-    assert errors["inside"] == 0
-    assert errors["../outside"] > 0
-    assert text.count("This machine has no weights in") == 1
-    assert "no weights in ../outside/checkpoint-1" in text
+    frogzmq("run", "--as-backend", "--nproc-per-node", "2", "train.py").finish()
+    for machine in range(2):
+        errors = json.loads((tmp_path / f"machine{machine}/job/scores.json").read_text())
+        assert errors == {"inside": 0, "../outside": 0}
