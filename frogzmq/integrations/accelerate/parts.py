@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import math
 from collections.abc import Callable
 from copy import deepcopy
@@ -10,12 +9,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor, nn
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.options import TeamOptions
-from frogzmq.team.setup.settings import nested_schedulers
+from frogzmq.team.state.preflight import schedulers_left_out
 from frogzmq.team.team import Team
 
 MAX_RESET_BYTES = 1 << 20  # a larger state, such as averaged weights, is not copied for `Registered.reset`
@@ -175,12 +173,9 @@ def _trained_model(prepared: Prepared) -> nn.Module:
 
 
 def _reject_unprepared_schedulers(prepared: Prepared) -> None:
-    known = {id(inner) for outer in prepared.schedulers for _, inner in nested_schedulers("", outer)}
-    for candidate in gc.get_objects():  # an optimizer does not know its schedulers
-        is_unknown = issubclass(type(candidate), LRScheduler) and id(candidate) not in known
-        if is_unknown and _unwrapped(getattr(candidate, "optimizer", None)) is prepared.optimizer:
-            raise ConfigError(
-                f"TeamAccelerator: The optimizer's {type(candidate).__name__} was not prepared, so a member "
-                "that joins late would have the wrong learning rate. Add "
-                "`scheduler = accelerator.prepare(scheduler)`."
-            )
+    if left_out := schedulers_left_out(prepared.optimizer, prepared.schedulers):
+        raise ConfigError(
+            f"TeamAccelerator: The optimizer's {type(left_out[0]).__name__} was not prepared, so a member "
+            "that joins late would have the wrong learning rate. Add "
+            "`scheduler = accelerator.prepare(scheduler)`."
+        )

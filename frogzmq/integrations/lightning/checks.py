@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from frogzmq.base.advice import option
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.lightning.packages import lookup, require
+from frogzmq.team.state.preflight import schedulers_left_out
 
 logger = logging.getLogger(__name__)
 
@@ -116,6 +117,12 @@ def check_optimization(trainer: Any, uses_diloco: bool) -> None:
         raise unsupported("training without an optimizer", "Return one from configure_optimizers().")
     if isinstance(optimizer, torch.optim.LBFGS):
         raise unsupported("LBFGS, which computes several gradients in a step", "Use another optimizer.")
+    shared = [*trainer.callbacks, *(config.scheduler for config in trainer.lr_scheduler_configs)]
+    if not uses_diloco and (left_out := schedulers_left_out(optimizer, shared)):
+        raise unsupported(
+            f"a {type(left_out[0]).__name__} that Lightning does not know, as a joining member would lack it",
+            "Return it from configure_optimizers(), and let Lightning step it.",
+        )
     for config in trainer.lr_scheduler_configs:
         if uses_diloco and not isinstance(config.scheduler, LRScheduler):
             raise unsupported(
