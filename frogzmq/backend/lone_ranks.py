@@ -21,8 +21,9 @@ _ALONE = (
 )
 HIDDEN_ADVICE = (
     "Importing frogzmq.integrations has hidden the launcher's ranks, as a team needs it. To train as a team, "
-    "use prepare_trainer(), TeamAccelerator or TeamStrategy before any optimizer step. Otherwise, move that "
-    "import below init_process_group(), or below the creation of the TrainingArguments or the Accelerator."
+    "use prepare_trainer(), TeamAccelerator or TeamStrategy before any optimizer step. To use DDP, move "
+    "that import below init_process_group(), or below the creation of the TrainingArguments or the "
+    "Accelerator."
 )
 _NO_GROUP_ADVICE = (
     'Call init_process_group("frogzmq"), or use a Team. On CPUs, Accelerate uses a process group only '

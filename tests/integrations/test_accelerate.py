@@ -175,6 +175,7 @@ def train(flags, *, delay_s=0.0, adam=False, limit=EPOCHS, disturb=None, loop_ep
         options["exchange"] = DiLoCo(model, every=2)
     accelerator = TeamAccelerator(
         gradient_accumulation_steps=ACCUMULATION,
+        whole_batches=False,
         log_with="tensorboard",
         project_dir=flags.directory / "logs",
         **options,

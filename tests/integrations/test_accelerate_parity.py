@@ -1,4 +1,4 @@
-"""``TeamAccelerator`` trains what stock Accelerate would, or says that it does not."""
+"""``TeamAccelerator`` trains what stock Accelerate would, or refuses."""
 
 from __future__ import annotations
 
@@ -32,8 +32,6 @@ pytestmark = [
 INPUTS = torch.randn(30, 4, generator=torch.Generator().manual_seed(0))
 POINTS = TensorDataset(INPUTS, INPUTS[:, :3].argmax(1))
 UNEVEN_BATCHES = [list(range(start, stop)) for start, stop in [(0, 2), (2, 9), (9, 12), (12, 25), (25, 30)]]
-SPLIT = "The team splits each batch"
-MEAN = "The team uses the mean over the global batch"
 
 
 def classifier(class_weights=(1.0, 5.0, 0.2), norm=nn.Identity):
@@ -57,13 +55,19 @@ def language_model():
     return model, rows, lambda batch: model(**batch).loss
 
 
-def speech_model():
+def tagger():
+    model, rows, _ = language_model()
+    loss = nn.CrossEntropyLoss(torch.arange(1.0, 9.0))
+    return model, rows, lambda batch: loss(model(batch["input_ids"]).logits.mT, batch["labels"])
+
+
+def speech_model(reduction="mean"):
     from transformers import Wav2Vec2Config, Wav2Vec2ForCTC
 
     dropout = dict.fromkeys([f"{name}_dropout" for name in ("hidden", "activation", "attention", "final")], 0)
     sizes = {"vocab_size": 8, "hidden_size": 16, "intermediate_size": 8, "num_attention_heads": 1}
     layers = {"conv_dim": [8], "conv_stride": [2], "conv_kernel": [2], "num_hidden_layers": 1, "layerdrop": 0}
-    config = Wav2Vec2Config(**sizes, **layers, **dropout, mask_time_prob=0, ctc_loss_reduction="mean")
+    config = Wav2Vec2Config(**sizes, **layers, **dropout, mask_time_prob=0, ctc_loss_reduction=reduction)
     model = Wav2Vec2ForCTC(config)
     rows = [{"input_values": torch.randn(32), "labels": each} for each in padded_labels(16, 6)]
     return model, rows, lambda batch: model(**batch).loss
@@ -81,7 +85,6 @@ class Case(NamedTuple):
     batch_sampler: list[list[int]] | None = None
     is_weighted: bool = False
     as_one_batch: bool = False
-    warning: str = ""
 
 
 # With 4 samples per batch, the classifier's epoch has 7 full batches and one of 2 samples.
@@ -92,10 +95,16 @@ CASES = {
     "batch sampler": Case(accumulation=2, whole_batches=None, batch_sampler=UNEVEN_BATCHES),
     "explicit weights": Case(plain_mean, 3, is_weighted=True, as_one_batch=True),
     "SyncBatchNorm": Case(partial(classifier, norm=nn.SyncBatchNorm), 2, None),
-    "no choice": Case(plain_mean, 1, None, warning=SPLIT),
+    "default": Case(plain_mean, 1, None),
+    "default, class weights": Case(whole_batches=None),
+    "default, a short last step": Case(accumulation=3, whole_batches=None),
+    "default, tokens": Case(language_model, 1, None),
+    "default, tokens with class weights": Case(tagger, 1, None),
+    "default, accumulated tokens": Case(language_model, 4, None),
+    "default, summed CTC": Case(partial(speech_model, "sum"), 1, None),
     "split CTC": Case(speech_model, 2, False),
-    "split tokens": Case(language_model, 2, False, as_one_batch=True, warning=MEAN),
-    "split short last step": Case(plain_mean, 3, False, as_one_batch=True, warning=MEAN),
+    "split tokens": Case(language_model, 2, False, as_one_batch=True),
+    "split short last step": Case(plain_mean, 3, False, as_one_batch=True),
 }
 
 
@@ -153,9 +162,7 @@ def train_all_cases():
     for name, case in CASES.items():
         _wait_for_others(1)
         options = {"job": name, "whole_batches": case.whole_batches}
-        with logged_messages() as count:
-            result = train(TeamAccelerator(gradient_accumulation_steps=case.accumulation, **options), case)
-        result["warnings"] = [text for text in (SPLIT, MEAN, "padded labels") for _ in range(count(text))]
+        result = train(TeamAccelerator(gradient_accumulation_steps=case.accumulation, **options), case)
         if case.as_one_batch:
             stock = train(Accelerator(), case._replace(is_weighted=False), 4 * case.accumulation)
         else:
@@ -174,20 +181,20 @@ def test_two_members_equal_stock_accelerate(members):
         for result in results:
             assert result["weights"] == pytest.approx(stock["weights"], abs=1e-5), name
             assert result["steps"] == stock["steps"], name
-            assert result["warnings"] == [case.warning] * bool(case.warning), name
         if not case.is_weighted:
             logged = sorted(loss for result in results for loss in result["losses"])  # by the leader
             assert logged == pytest.approx(sorted(stock["losses"]), abs=1e-5), name
 
 
-def train_with_average(accelerator, epochs):
+def train_with_average(accelerator, epochs, is_registered=True):
     """Keep an EMA in a prepared model, and return its weights."""
     torch.manual_seed(0)
     model, dataset, compute_loss = classifier()
     loader = DataLoader(dataset, batch_sampler=UNEVEN_BATCHES)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     model, average, optimizer, loader = accelerator.prepare(model, deepcopy(model), optimizer, loader)
-    accelerator.register_for_checkpointing(model, average)
+    if is_registered:
+        accelerator.register_for_checkpointing(model, average)
     for _ in range(epochs):
         for batch in loader:
             with accelerator.accumulate(model):
@@ -211,6 +218,10 @@ def check_resuming(directory):
             average = train_with_average(accelerator, epochs)
         assert count("An EMA of the weights") == epochs - 1
     assert average == pytest.approx(train_with_average(Accelerator(), 2), abs=1e-6)
+    accelerator = TeamAccelerator(job="unregistered")
+    with pytest.raises(ConfigError, match=r"Sequential \(model 2\) changes .* accelerator.register_for"):
+        train_with_average(accelerator, 1, is_registered=False)
+    assert accelerator.team.step <= 1
 
 
 def check_settings():
@@ -218,10 +229,9 @@ def check_settings():
 
     from frogzmq.integrations.accelerate import TeamAccelerator
 
-    plugin = utils.GradientAccumulationPlugin(2, sync_with_dataloader=False)
+    plugin = utils.GradientAccumulationPlugin(3, sync_with_dataloader=False)
     hook = utils.DistributedDataParallelKwargs(comm_hook=utils.DDPCommunicationHookType.FP16)
     for name, options in {
-        "sync_with_dataloader": {"gradient_accumulation_plugin": plugin},
         "comm_hook": {"kwargs_handlers": [hook]},
         "InitProcessGroupKwargs": {"kwargs_handlers": [utils.InitProcessGroupKwargs()]},
         "rng_types": {"rng_types": ["torch"]},
@@ -234,6 +244,11 @@ def check_settings():
         handlers = [utils.DistributedDataParallelKwargs(find_unused_parameters=True)]
         train(TeamAccelerator(whole_batches=False, kwargs_handlers=handlers), CASES["SyncBatchNorm"])
     assert (count("batch normalization sees only"), count("has no effect")) == (1, 0)
+
+    with pytest.raises(ConfigError, match="sync_with_dataloader=False lets a step span two epochs"):
+        train(TeamAccelerator(job="spanning", gradient_accumulation_plugin=plugin), Case())
+    plugin.num_steps = 4  # which divides the epoch's 8 batches
+    train(TeamAccelerator(job="dividing", gradient_accumulation_plugin=plugin), Case())
 
     def changing_accumulation():
         model, dataset, compute_loss = classifier()

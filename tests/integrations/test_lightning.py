@@ -202,7 +202,7 @@ def member(directory, delay_s=0.0, faults=None, *, adam=False, diloco=False, pat
     best = pl.callbacks.ModelCheckpoint(monitor="val_loss")
     stopping = pl.callbacks.EarlyStopping("val_loss", min_delta=9.0, patience=patience)
     trainer = pl.Trainer(
-        strategy=TeamStrategy(**team_options),
+        strategy=TeamStrategy(whole_batches=False, **team_options),
         callbacks=[observer, best, stopping],
         logger=[pl.loggers.CSVLogger(directory / disk), pl.loggers.TensorBoardLogger(directory / "board")],
         log_every_n_steps=2 if diloco else 1,

@@ -40,8 +40,6 @@ QUIET = {
     "enable_checkpointing": False,
     "enable_progress_bar": False,
 }
-SPLIT = "The team splits each batch"
-MEAN = "The team uses the mean over the global batch"
 STRATEGY = "frogzmq.integrations.lightning.TeamStrategy"
 
 
@@ -57,7 +55,6 @@ class Case(NamedTuple):
     is_weighted: bool = False
     trainer: tuple[tuple[str, object], ...] = ()
     as_one_batch: bool = False
-    warning: str = ""
 
 
 PLAIN_MEAN = (1.0, 1.0, 1.0)
@@ -71,8 +68,10 @@ CASES = {
     "overfit_batches": Case(2, trainer=(("overfit_batches", 3),)),
     "explicit weights": Case(3, True, PLAIN_MEAN, is_weighted=True, as_one_batch=True),
     "sync_batchnorm": Case(2, None, norm=nn.BatchNorm1d, trainer=(("sync_batchnorm", True),)),
-    "no choice": Case(1, None, PLAIN_MEAN, warning=SPLIT),
-    "split short last step": Case(3, False, PLAIN_MEAN, as_one_batch=True, warning=MEAN),
+    "default": Case(1, None, PLAIN_MEAN),
+    "default, class weights": Case(1, None),
+    "default, a short last step": Case(3, None),
+    "split short last step": Case(3, False, PLAIN_MEAN, as_one_batch=True),
 }
 
 
@@ -141,9 +140,7 @@ def fit_all_cases(directory, runs_stock):
     results = {}
     for name, case in CASES.items():
         _wait_for_others(1)
-        with logged_messages() as count:
-            result = fit(case, TeamStrategy(job=name, whole_batches=case.whole_batches), directory / name)
-        results[name] = result | {"warnings": [text for text in (SPLIT, MEAN) for _ in range(count(text))]}
+        results[name] = fit(case, TeamStrategy(job=name, whole_batches=case.whole_batches), directory / name)
     stock = {}
     for name, case in CASES.items() if runs_stock else ():
         factor = case.accumulation if case.as_one_batch else 1
@@ -169,7 +166,6 @@ def test_two_members_equal_stock_lightning(members, tmp_path):
             assert result["weights"] == pytest.approx(stock["weights"], abs=1e-5), name
             compared = 2 if case.as_one_batch else 3
             assert result["counters"][:compared] == stock["counters"][:compared], name
-            assert result["warnings"] == [case.warning] * bool(case.warning), name
         # With accumulation, stock Lightning logs a step's last batch, and a team logs the mean of all.
         has_same_steps = case.accumulation == 1 or case.as_one_batch
         for metric in ["loss_epoch", "loss_step"][: 1 + has_same_steps] if not case.skipped_sample else ():
@@ -225,13 +221,6 @@ def check_settings():
 
     from frogzmq.integrations.lightning import TeamStrategy
 
-    class Data(pl.LightningDataModule):
-        def train_dataloader(self):
-            return DataLoader(POINTS, 4)
-
-        def state_dict(self):
-            return {"stage": 1}
-
     class Backward(pl.plugins.Precision):
         def backward(self, *args, **kwargs):
             pass
@@ -243,7 +232,6 @@ def check_settings():
             Case(),
             {"plugins": LightningEnvironment()},
         ),
-        "state_dict() of Data": (Case(), {"datamodule": Data()}),
     }.items():
         with logged_messages() as count:
             fit(case, TeamStrategy(whole_batches=False), max_steps=1, **options)
@@ -271,5 +259,98 @@ def check_settings():
 @pytest.mark.table("trainers")
 def test_settings_are_honored_or_reported(members):
     (member,) = members.start(check_settings)
+    members.finish()
+    assert member.error is None
+
+
+def check_data_module(directory):
+    import lightning.pytorch as pl
+
+    from frogzmq.integrations.lightning import TeamStrategy
+
+    class Curriculum(pl.LightningDataModule):
+        scale = 1.0
+
+        def on_before_batch_transfer(self, batch, _):
+            return batch[0] * self.scale, batch[1]
+
+        def train_dataloader(self):
+            return DataLoader(POINTS, 4)
+
+        def state_dict(self):
+            return {"scale": self.scale}
+
+        def load_state_dict(self, state):
+            self.scale = state["scale"]
+
+    class Constant(Curriculum):
+        def state_dict(self):
+            return {"an object that a team cannot send": Case}
+
+    def advance(trainer, _):
+        trainer.datamodule.scale *= 2
+
+    def run(strategy, epochs):
+        callback = pl.callbacks.LambdaCallback(on_train_epoch_end=advance)
+        return fit(Case(), strategy, datamodule=Curriculum(), callbacks=callback, max_epochs=epochs)[
+            "weights"
+        ]
+
+    run(TeamStrategy(checkpoint=directory / "changing"), 1)
+    resumed = run(TeamStrategy(checkpoint=directory / "changing", resume="always"), 3)
+    assert resumed == pytest.approx(run("auto", 3), abs=1e-5)
+    fit(Case(), TeamStrategy(checkpoint=directory / "constant"), datamodule=Constant())
+
+
+def check_monitors():
+    import lightning.pytorch as pl
+    from torchmetrics import MeanMetric
+
+    from frogzmq.integrations.lightning import TeamStrategy
+
+    class Module(module_class(Case())):
+        def __init__(self):
+            super().__init__()
+            self.mean = MeanMetric()
+
+        def training_step(self, batch):
+            loss = super().training_step(batch)
+            self.mean(loss.detach())
+            self.log("mean", self.mean, on_epoch=True)
+            return loss
+
+    def run(monitor):
+        callback = pl.callbacks.EarlyStopping(monitor)
+        pl.Trainer(strategy=TeamStrategy(), logger=False, callbacks=callback, **QUIET).fit(Module())
+
+    run("loss_epoch")
+    for monitor in ("mean", "mean_epoch"):
+        with pytest.raises(ConfigError, match="monitoring the torchmetrics object 'mean'"):
+            run(monitor)
+
+
+def check_schedulers():
+    import lightning.pytorch as pl
+
+    from frogzmq.integrations.lightning import TeamStrategy
+
+    class Module(module_class(Case())):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            self.schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+            return optimizer
+
+    with pytest.raises(ConfigError, match="a StepLR that Lightning does not know"):
+        pl.Trainer(strategy=TeamStrategy(), logger=False, **QUIET).fit(Module())
+
+
+def check_state(directory):
+    check_schedulers()
+    check_data_module(directory)
+    check_monitors()
+
+
+def test_state_outside_the_module_is_shared_or_refused(members, tmp_path):
+    (member,) = members.start(partial(check_state, tmp_path))
     members.finish()
     assert member.error is None

@@ -1,4 +1,4 @@
-"""Two members train what the stock trainer does, or say that they do not.
+"""Two members train what the stock trainer does.
 
 The same three processes run all entries of the table: two members, and one for the stock trainer.
 """
@@ -13,21 +13,16 @@ import traceback
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from functools import partial
-from importlib.metadata import version
 from importlib.util import find_spec
-from itertools import islice
 from logging.handlers import BufferingHandler
 
 import pytest
 import support.team.members
 import torch
-from packaging.version import Version
 from support.frameworks import trainers
 from support.team.members import SHORT_DISCOVERY, Members, note
 
-from frogzmq.integrations.versions import TESTED_VERSIONS
 from frogzmq.team.context import use_context
 from frogzmq.team.data.batching import has_batch_norm
 from frogzmq.team.gradients import replica
@@ -58,15 +53,6 @@ ARGUMENTS = {
 }
 
 
-class Outcome(Enum):
-    """How a team's result relates to the stock trainer's. A difference's value is a part of its message."""
-
-    EQUAL = "equal"
-    SUM_OF_MEANS = "adds up the mean losses"
-    MEAN_OF_MEANS = "gives accumulated batches equal weights"
-
-
-EQUAL, SUM_OF_MEANS, MEAN_OF_MEANS = Outcome
 SPLIT, WHOLE = True, False
 
 
@@ -77,20 +63,18 @@ class Entry:
     Attributes:
         create: Returns the stock trainer, given its training arguments.
         is_split: Whether the team splits its batches.
+        has_batch_means: Whether each accumulated batch has its own mean, so that those stay whole.
         arguments: More training arguments.
         options: The options of ``prepare_trainer``.
-        mixes_samples: Whether a sample's output depends on its batch, through BatchNorm or padding.
         inexact_logs: The logged values that may differ from the stock ones.
         has_one_batch: Whether a step is one generation batch, even with accumulation.
     """
 
     create: Callable
     is_split: bool
-    with_accumulation: Outcome = EQUAL
-    without_accumulation: Outcome = EQUAL
+    has_batch_means: bool = False
     arguments: dict = field(default_factory=dict)
     options: dict = field(default_factory=dict)
-    mixes_samples: bool = False
     inexact_logs: tuple[str, ...] = ()
     has_one_batch: bool = False
 
@@ -111,11 +95,11 @@ SMOOTHING = {"label_smoothing_factor": 0.2}
 TABLE = {
     "SFTTrainer": Entry(trainers.sft, SPLIT),
     "SFTTrainer-dft": Entry(trainers.sft, SPLIT, arguments={"loss_type": "dft", "learning_rate": 0.2}),
-    "DPOTrainer": Entry(trainers.dpo, SPLIT, MEAN_OF_MEANS),
+    "DPOTrainer": Entry(trainers.dpo, SPLIT, has_batch_means=True),
     "DPOTrainer-whole": Entry(trainers.dpo, WHOLE, options={"whole_batches": True}),
     "DPOTrainer-ipo": Entry(trainers.dpo, WHOLE, arguments={"loss_type": ["ipo"], "learning_rate": 0.002}),
     "KTOTrainer": Entry(trainers.kto, WHOLE),
-    "RewardTrainer": Entry(trainers.reward, SPLIT, MEAN_OF_MEANS),
+    "RewardTrainer": Entry(trainers.reward, SPLIT, has_batch_means=True),
     "DistillationTrainer": online(SPLIT, trainers.distillation),
     "GRPOTrainer": online(SPLIT),
     **{
@@ -145,32 +129,34 @@ TABLE = {
     "causal-lm-gpt2": Entry(trainers.gpt2, SPLIT),
     "causal-lm-left-padding": Entry(trainers.left_padding, WHOLE),
     "causal-lm-bart": Entry(trainers.bart_decoder, WHOLE),
-    "masked-lm": Entry(trainers.masked_lm, SPLIT, SUM_OF_MEANS),
-    "seq2seq-bart": Entry(trainers.bart, SPLIT, SUM_OF_MEANS),
-    "seq2seq-t5": Entry(trainers.t5, SPLIT, SUM_OF_MEANS),
-    "single-label": Entry(trainers.single_label, SPLIT, SUM_OF_MEANS),
-    "single-label-llama": Entry(trainers.decoder_classifier, SPLIT, SUM_OF_MEANS),
-    "single-label-convbert": Entry(trainers.convbert, WHOLE, SUM_OF_MEANS, mixes_samples=True),
-    "multi-label": Entry(trainers.multi_label, SPLIT, SUM_OF_MEANS),
-    "regression": Entry(trainers.regression, SPLIT, SUM_OF_MEANS),
-    "token-classification": Entry(trainers.token_classification, SPLIT, SUM_OF_MEANS),
-    "question-answering": Entry(partial(trainers.question_answering, length=8), SPLIT, MEAN_OF_MEANS),
+    "masked-lm": Entry(trainers.masked_lm, SPLIT, has_batch_means=True),
+    "seq2seq-bart": Entry(trainers.bart, SPLIT, has_batch_means=True),
+    "seq2seq-t5": Entry(trainers.t5, SPLIT, has_batch_means=True),
+    "single-label": Entry(trainers.single_label, SPLIT, has_batch_means=True),
+    "single-label-llama": Entry(trainers.decoder_classifier, SPLIT, has_batch_means=True),
+    "single-label-convbert": Entry(trainers.convbert, WHOLE),
+    "multi-label": Entry(trainers.multi_label, SPLIT, has_batch_means=True),
+    "regression": Entry(trainers.regression, SPLIT, has_batch_means=True),
+    "token-classification": Entry(trainers.token_classification, SPLIT, has_batch_means=True),
+    "question-answering": Entry(partial(trainers.question_answering, length=8), SPLIT, has_batch_means=True),
     "question-answering-padded": Entry(trainers.question_answering, WHOLE),
-    "multiple-choice": Entry(trainers.multiple_choice, SPLIT, SUM_OF_MEANS),
+    "multiple-choice": Entry(trainers.multiple_choice, SPLIT, has_batch_means=True),
     "mixture-of-experts": Entry(trainers.mixture_of_experts, WHOLE),
-    "image-vit": Entry(trainers.vit, SPLIT),
-    "image-resnet": Entry(trainers.resnet, WHOLE, SUM_OF_MEANS, mixes_samples=True),
+    "image-vit": Entry(trainers.vit, SPLIT, has_batch_means=True),
+    "image-resnet": Entry(trainers.resnet, WHOLE),
     "segmentation": Entry(trainers.segmentation, WHOLE),
     "clip": Entry(trainers.clip, WHOLE),
     "vision-language": Entry(trainers.vision_language, SPLIT),
     "object-detection": Entry(trainers.object_detection, WHOLE),
-    "ctc-mean": Entry(partial(trainers.ctc, "mean"), WHOLE, SUM_OF_MEANS, mixes_samples=True),
+    "ctc-mean": Entry(partial(trainers.ctc, "mean"), WHOLE),
     "ctc-sum": Entry(partial(trainers.ctc, "sum"), WHOLE),
-    "whisper": Entry(trainers.whisper, WHOLE, SUM_OF_MEANS),
-    "audio-classification": Entry(trainers.audio_classification, WHOLE, SUM_OF_MEANS, mixes_samples=True),
+    "whisper": Entry(trainers.whisper, WHOLE),
+    "audio-classification": Entry(trainers.audio_classification, WHOLE),
     "lora": Entry(trainers.lora, SPLIT),
     "label-smoothing": Entry(trainers.causal_lm, SPLIT, arguments=SMOOTHING),
-    "label-smoothing-classifier": Entry(trainers.single_label, SPLIT, arguments=SMOOTHING),
+    "label-smoothing-classifier": Entry(
+        trainers.single_label, SPLIT, has_batch_means=True, arguments=SMOOTHING
+    ),
     "class-weights": Entry(trainers.class_weights, WHOLE),
     "compute_loss_func": Entry(trainers.loss_function, WHOLE),
     "two-backward-passes": Entry(trainers.two_backward_passes, WHOLE),
@@ -223,25 +209,6 @@ def train(trainer):
 
 def train_alone(*arguments):
     return train(create(*arguments))
-
-
-def train_on_global_mean(name, directory, accumulation):
-    """Run the stock trainer with one large batch, or if that changes the outputs, weight the small ones."""
-    if not TABLE[name].mixes_samples:
-        return train_alone(name, directory, 1, BATCH_SIZE * accumulation)
-
-    def get_batch_samples(batches, count, device):
-        step[:] = islice(batches, count)
-        return step, None
-
-    def compute_loss(model, inputs, **_):
-        share = len(inputs["labels"]) / sum(len(batch["labels"]) for batch in step)
-        return model(**inputs).loss * share * len(step)  # the Trainer divides by the number of batches
-
-    step = []
-    trainer = create(name, directory, accumulation)
-    trainer.get_batch_samples, trainer.compute_loss = get_batch_samples, compute_loss
-    return train(trainer)
 
 
 def limit_memory(trainer, phase, capacity):
@@ -342,19 +309,8 @@ def processes(peer, tmp_path_factory):
         yield started
 
 
-def is_tested_release():
-    return Version(version("transformers")).release >= TESTED_VERSIONS["transformers"]
-
-
 def distance(result, reference):
     return float((result["update"] - reference["update"]).norm() / reference["update"].norm())
-
-
-def outcome_of(member):
-    messages = member["messages"]
-    differences = [each for each in (SUM_OF_MEANS, MEAN_OF_MEANS) for text in messages if each.value in text]
-    assert len(differences) <= 1, messages
-    return differences[0] if differences else EQUAL
 
 
 def assert_shared(members, is_split, batches):
@@ -404,35 +360,26 @@ def test_the_table_has_every_loss_of_grpo(processes):
 @pytest.mark.parametrize("name", TABLE)
 def test_two_members_train_like_the_stock_trainer(processes, tmp_path, name, accumulation):
     entry = TABLE[name]
-    expected = entry.with_accumulation if accumulation > 1 else entry.without_accumulation
+    is_split = entry.is_split and not (entry.has_batch_means and accumulation > 1)
     calls = [(train_member, name, tmp_path / each, accumulation) for each in "ab"]
     *members, stock = processes.call(*calls, (train_alone, name, tmp_path / "stock", accumulation))
-    outcome = outcome_of(members[0])
-    assert outcome_of(members[1]) is outcome
-    assert_shared(members, entry.is_split, 1 if entry.has_one_batch else accumulation)
-    reference = mean = stock
-    if accumulation > 1 and (entry.is_split or outcome is not EQUAL):
-        (mean,) = processes.call((train_on_global_mean, name, tmp_path / "mean", accumulation))
-    if outcome is not EQUAL:
-        assert distance(members[0], stock) > TOLERANCE, "The message is not true."
-        reference = mean
-    print(f"{name}, {outcome.name}: off by {distance(members[0], reference):.1e} of the update")
-    assert distance(members[0], reference) < TOLERANCE
+    assert_shared(members, is_split, 1 if entry.has_one_batch else accumulation)
+    as_one_batch = stock
+    if accumulation > 1 and is_split:
+        (as_one_batch,) = processes.call((train_alone, name, tmp_path / "one", 1, BATCH_SIZE * accumulation))
+    print(f"{name}: off by {distance(members[0], stock):.1e} of the update")
+    assert distance(members[0], stock) < TOLERANCE
     assert torch.equal(members[0]["update"], members[1]["update"])
 
     names = {name for line in stock["history"] + members[0]["history"] for name in line}
     names = {name for name in names - {*entry.inexact_logs} if not name.endswith(("time", "per_second"))}
-    if entry.is_split or outcome is not EQUAL:
+    if is_split:
         names.remove("total_flos")  # it includes the padding, which depends on the batches
     for member in members:
         mentions_statistics = any("running statistics of BatchNorm" in text for text in member["messages"])
         assert mentions_statistics == (member["has_batch_norm"] and accumulation > 1)
-        assert_same_logs(member, reference, ["loss", "train_loss", "grad_norm"])
-        assert_same_logs(member, stock, ["epoch"])
-        assert_same_logs(member, mean, names - {"epoch"})  # with TRL's metrics
-    # Older releases accumulate some losses in another way, so the team differs from them in other entries.
-    if accumulation == 1 or is_tested_release():
-        assert outcome is expected
+        assert_same_logs(member, stock, ["loss", "train_loss", "grad_norm", "epoch"])
+        assert_same_logs(member, as_one_batch, names - {"epoch"})  # with TRL's metrics
 
 
 def train_all(processes, directory, name, memory=None):

@@ -174,7 +174,7 @@ def test_a_method_assigned_to_the_trainer_class_selects_whole_batches(members, t
 
 
 @pytest.mark.table("trainers")
-def test_idle_members_and_different_batch_sizes_are_explained(members, tmp_path):
+def test_idle_members_are_explained_and_another_batch_size_is_refused(members, tmp_path):
     large = partial(
         make_trainer, max_steps=8, per_device_train_batch_size=12, gradient_accumulation_steps=1, **SGD
     )
@@ -183,10 +183,11 @@ def test_idle_members_and_different_batch_sizes_are_explained(members, tmp_path)
     assert a.log.count("Batches are not split because the script has its own data collator") == 1
     assert "raise gradient_accumulation_steps" in a.log
     assert "pass whole_batches=False to prepare_trainer()" in a.log
-    assert "batch sizes differ" not in a.log
     (small,) = start(members, partial(make_trainer, max_steps=8, **SGD), tmp_path, "c")
-    assert_same_run(finished(members, a, b, small), stock(members, large, tmp_path), ["total_flos"])
-    assert a.log.count("the members' batch sizes differ") == 1
+    members.collect_until(lambda: small.has_exited)
+    (third,) = start(members, large, tmp_path, "d")
+    assert_same_run(finished(members, a, b, third), stock(members, large, tmp_path), ["total_flos"])
+    assert "whole_batches is True, with 2 samples per micro-batch here" in small.error
 
 
 # ------------------------------------------------------------------------------------------------ state
@@ -255,10 +256,26 @@ def with_teacher_update_per_batch(directory):
     return trainer
 
 
-def test_a_module_that_changes_with_each_batch_gets_a_warning(members, tmp_path):
-    team = start(members, with_teacher_update_per_batch, tmp_path)
-    finished(members, *team)
-    assert [each.log.count("trainer.teacher changes while batches are computed") for each in team] == [1, 1]
+def test_a_module_that_changes_with_each_batch_is_refused_on_a_lone_member(members, tmp_path):
+    (member,) = start(members, with_teacher_update_per_batch, tmp_path, "a")
+    members.finish()
+    assert "trainer.teacher changes while batches are computed" in member.error
+
+
+def with_normalizing_teacher(directory):
+    trainer = make_trainer(directory, max_steps=3, **SGD)
+    trainer.teacher = torch.nn.BatchNorm1d(1)
+    trainer.teacher.register_buffer("cache", torch.zeros(1), persistent=False)
+
+    def run_teacher(*_):
+        trainer.teacher.cache += trainer.teacher(torch.randn(4, 1)).detach().max()
+
+    trainer.model.register_forward_pre_hook(run_teacher)
+    return trainer
+
+
+def test_the_statistics_and_caches_of_a_teacher_may_change(members, tmp_path):
+    finished(members, *start(members, with_normalizing_teacher, tmp_path))
 
 
 def with_unfreezing(directory):

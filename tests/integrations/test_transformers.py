@@ -87,9 +87,12 @@ def train_member(
             step = {"step": state.global_step, "epoch": state.epoch, "bar": bar.training_bar.n}
             note(step | {"indices": team.global_indices, "own": len(team.indices), "size": team.size})
 
+    whole_batches = arguments.pop("whole_batches", None)
     trainer = make_trainer(directory, **arguments)
     exchange = DiLoCo(trainer.model, every=2) if diloco else None
-    trainer = frogzmq.integrations.transformers.prepare_trainer(trainer, exchange=exchange)
+    trainer = frogzmq.integrations.transformers.prepare_trainer(
+        trainer, exchange=exchange, whole_batches=whole_batches
+    )
     trainer.add_callback(Observer)
     if patience:
         trainer.add_callback(EarlyStoppingCallback(patience))
@@ -241,9 +244,10 @@ def test_a_run_resumes_after_all_members_were_killed_and_a_finished_one_does_not
     arguments |= {"eval_strategy": "steps", "eval_steps": 12}
     members.start(*[partial(train_member, tmp_path / "a", dies_at=9, **arguments)] * 2)
     members.finish()
+    splitting = partial(train_member, whole_batches=False)  # which allows different batch sizes
     resumed = members.start(
-        partial(train_member, tmp_path / "a", resume=str(tmp_path / "a" / "checkpoint-8"), **arguments),
-        partial(train_member, tmp_path / "new", resume=True, **arguments | SMALL_MEMORY),
+        partial(splitting, tmp_path / "a", resume=str(tmp_path / "a" / "checkpoint-8"), **arguments),
+        partial(splitting, tmp_path / "new", resume=True, **arguments | SMALL_MEMORY),
     )
     members.finish()
     reference = run_reference(members, tmp_path, **arguments)

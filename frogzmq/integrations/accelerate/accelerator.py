@@ -76,7 +76,7 @@ class TeamAccelerator(Accelerator):
 
     Example:
         ```python
-        accelerator = TeamAccelerator(gradient_accumulation_steps=4, whole_batches=True, checkpoint="runs/a")
+        accelerator = TeamAccelerator(gradient_accumulation_steps=4, checkpoint="runs/a")
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
         for epoch in range(10):
             for x, y in loader:
@@ -279,8 +279,8 @@ class TeamAccelerator(Accelerator):
             loss: The mean loss of the batch. If `sync_gradients` is true, its value is overwritten with the
                 loss of the global batch.
             weight: The number of terms that `loss` is the mean of. By default, whole batches are weighted
-                as in stock Accelerate. Split ones are weighted by the labels that are not -100 if a
-                Transformers model has a loss for each token, and otherwise as in `Team.backward`.
+                as in stock Accelerate. Split ones are weighted as in `Team.backward`. If a Transformers
+                model's loss hides its denominator, that is the number of labels that are not -100.
             **kwargs: The options of `Tensor.backward`, which are not supported.
 
         Raises:

@@ -75,7 +75,7 @@ class TeamStrategy:
 
     Example:
         ```python
-        strategy = TeamStrategy(whole_batches=True, checkpoint="out/checkpoint")
+        strategy = TeamStrategy(checkpoint="out/checkpoint")
         trainer = Trainer(strategy=strategy, devices=1, max_epochs=10, accumulate_grad_batches=4)
         trainer.fit(module, train_loader, val_loader)
         ```
