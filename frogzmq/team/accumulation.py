@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import math
 from itertools import islice
+from typing import NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import Weighting
+from frogzmq.team.losses import Term, check_terms, leading_term, weighting_problem
 from frogzmq.team.schedule import Spans, count, union
 
 
@@ -19,20 +23,34 @@ def scale_gradients(model: nn.Module, factor: float) -> None:
             parameter.grad.mul_(factor)
 
 
+class _ReadLoss(NamedTuple):
+    """A pass without a given weight. ``size`` stands in for its ``weight``, which is None for the samples."""
+
+    terms: list[Term]
+    samples: int
+    size: int
+    weight: Tensor | float | None
+
+
 class Accumulator:
     """Sums the gradients of a batch's parts (its micro-batches), each weighted by its samples or tokens.
 
     The total weight is known only after the last part. Until then, ``.grad`` holds the weighted sum divided
     by ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
+    Unless the batch ``is_split``, a loss without a given weight is weighted by its samples.
 
     Attributes:
-        weight: The total weight so far.
+        weight: The total weight so far. Until ``settle``, it has upper bounds for the weights on a device.
+        weightings: How the passes were weighted. It is complete after ``settle``.
         skipped: The samples of the parts that had no backward pass.
         passes: The number of backward passes so far.
         is_complete: Whether the gradient has been handed to the optimizer.
     """
 
-    def __init__(self, model: nn.Module, samples: int, weight_per_sample: float) -> None:
+    def __init__(
+        self, model: nn.Module, samples: int, weight_per_sample: float, is_split: bool = False
+    ) -> None:
+        self._is_split = is_split
         self._model = model
         self._samples = samples
         self._weight_per_sample = weight_per_sample  # an estimate
@@ -50,8 +68,10 @@ class Accumulator:
         self.part: Spans = []
         self._ended_parts: Spans = []
         self._part_passes = 0
-        self._pass_weight = 0.0
-        self._has_explicit_weights = False
+        self._pass_weight: Tensor | float = 0.0
+        self._is_by_samples = False  # the latest pass
+        self.weightings: set[Weighting] = set()
+        self._unsettled: list[_ReadLoss] = []
         self._loss_sum: Tensor | float | None = None
         self._watched: list[tuple[nn.Parameter, Tensor, int]] = []  # with their gradients and versions
 
@@ -66,7 +86,7 @@ class Accumulator:
         self._part_passes = 0
         self._check_not_cleared()
         # A plain backward() cannot be scaled, so the sum so far is converted to the unit of the new part.
-        if self.unit and not self._has_explicit_weights:
+        if self._is_by_samples:
             self._convert(count(spans))
 
     def _convert(self, unit: float) -> None:
@@ -89,37 +109,74 @@ class Accumulator:
         self.skipped = self._ended_parts
         self.in_pass = False
         self.weight = 0.0
+        self._unsettled = []
         self._loss_sum = None if self._loss_sum is None else 0.0
         self._watched = []
 
-    def start_pass(self, weight: float | None) -> float:
-        """Record a backward pass, and return the factor for its loss. The default weight is the samples."""
-        if self.passes and self._has_explicit_weights != (weight is not None):
+    def start_pass(self, weight: float | None, terms: list[Term]) -> Tensor | float:
+        """Record a backward pass, and return the factor for its loss, which has these ``terms``."""
+        if self.passes and (Weighting.GIVEN in self.weightings) != (weight is not None):
             raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
         if not self._part_passes:
             self._check_not_cleared()
-        samples = count(self.part)
-        self._has_explicit_weights = weight is not None
         self.passes += 1
         self._part_passes += 1
         self.in_pass = True
-        if weight is None:
-            # With several passes under no_sync(), the script itself scales each loss by its fraction.
-            if self._part_passes == 1:
-                self.weight += samples
-            self.unit = self._pass_weight = samples
-            return 1.0
+        self._is_by_samples = False
+        return self._weigh_by_terms(terms) if weight is None else self._weigh_as_given(weight)
+
+    def _weigh_as_given(self, weight: float) -> float:
+        samples = count(self.part)
         if weight and not self.unit:
             # An estimate of the total keeps the factors below 1, so that float16 gradients do not overflow.
             estimate = self._samples * max(weight / samples, self._weight_per_sample)
             self.unit = weight if samples == self._samples else estimate
+        self.weightings.add(Weighting.GIVEN)
         self.weight += weight
         self._pass_weight = weight
         return weight / self.unit if weight else 0.0
 
+    def _weigh_by_terms(self, terms: list[Term]) -> Tensor | float:
+        samples = count(self.part)
+        if self._part_passes > 1:  # under no_sync(), the script itself scales each loss by its fraction
+            terms = [*terms, Term()]
+        term = leading_term(terms) if self._is_split else Term()
+        weight = None if term.size is None else term.weight()
+        self._unsettled.append(_ReadLoss(terms, samples, term.size or 0, weight))
+        if weight is not None:
+            self.unit = self.unit or term.size or samples
+            self.weight += term.size or 0
+            self._pass_weight = weight
+            return weight / self.unit
+        self._convert(samples)
+        self._is_by_samples = True
+        self.weightings.add(Weighting.SUM if term.is_sum else Weighting.ASSUMED)
+        if self._part_passes == 1:
+            self.weight += samples
+        # The members exchange a sum as a mean. Its result is multiplied by the number of samples.
+        self._pass_weight = 1.0 if term.is_sum else samples
+        return 1 / samples if term.is_sum else 1.0
+
+    def settle(self) -> None:
+        """Read the weights from their device, once the last pass has ended, and check that they fit."""
+        unsettled, self._unsettled = self._unsettled, []
+        for loss in unsettled:
+            check_terms(loss.terms, loss.samples)
+            if loss.weight is not None:
+                weight = float(loss.weight)
+                self.weight += weight - loss.size
+                self.weightings.add(Weighting.EVEN if weight == loss.samples else Weighting.UNEVEN)
+        if problem := weighting_problem(self.weightings):
+            raise ConfigError(problem)
+
+    @property
+    def divisor(self) -> float:
+        """What the weighted sums of the gradients and of the losses must be divided by."""
+        return 1.0 if Weighting.SUM in self.weightings else self.weight
+
     def start_unscaled_passes(self, weight: float, unit: float) -> None:
         """Record all backward passes of a part. Their weighted gradient is their sum times ``unit``."""
-        self.start_pass(0.0)
+        self.start_pass(0.0, [])
         self._convert(unit)
         self.weight += weight
         self._pass_weight = unit
@@ -154,7 +211,11 @@ class Accumulator:
     def add_loss(self, loss: Tensor) -> None:
         """Record the mean loss of the current pass. It stays on its device, to avoid a synchronization."""
         widened = loss.detach().float() if loss.element_size() < 4 else loss.detach()
-        weighted = widened * self._pass_weight if self._pass_weight else 0.0
+        weight = self._pass_weight  # with 0, the loss is usually NaN
+        if isinstance(weight, Tensor):
+            weighted: Tensor | float = torch.where(weight != 0, widened * weight, 0)
+        else:
+            weighted = widened * weight if weight else 0.0
         self._loss_sum = weighted if self._loss_sum is None else self._loss_sum + weighted
 
     def loss_sum(self) -> float | None:
@@ -165,4 +226,4 @@ class Accumulator:
         total = self.loss_sum()
         if total is None:
             return None
-        return total / self.weight if self.weight else math.nan
+        return total / self.divisor if self.weight else math.nan

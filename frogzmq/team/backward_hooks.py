@@ -4,32 +4,72 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from frogzmq.backend.errors import untraced
+from frogzmq.team.losses import leaves
+
+
+class _Observers(threading.local):
+    hooks: BackwardHooks | None = None
+
+
+_observers = _Observers()
+
+
+@cache
+def _observe_losses() -> None:
+    """Show this thread's loop the loss of a plain ``loss.backward()``. torch has no hook for that."""
+    original = torch.autograd.backward
+
+    @untraced
+    @wraps(original)
+    def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
+        hooks = _observers.hooks
+        is_loss = isinstance(tensors, Tensor) and tensors.numel() == 1 and grad_tensors is None
+        if hooks is not None and is_loss and kwargs.get("inputs") is None:
+            tensors = hooks.before_pass(tensors)
+        original(tensors, grad_tensors, *args, **kwargs)
+
+    torch.autograd.backward = backward
 
 
 @untraced
 class BackwardHooks:
     """Calls ``on_gradient(name)`` when a parameter's gradient is ready, and ``on_end()`` after each pass.
 
+    Before a pass that reaches the model, ``on_start(loss)`` returns the loss to use instead.
     Autograd may run hooks in one thread per device, so the calls of ``on_gradient`` are serialized.
     """
 
     def __init__(
-        self, model: nn.Module, on_gradient: Callable[[str], None], on_end: Callable[[], None]
+        self,
+        model: nn.Module,
+        on_start: Callable[[Tensor], Tensor],
+        on_gradient: Callable[[str], None],
+        on_end: Callable[[], None],
     ) -> None:
         self._parameters = dict(model.named_parameters())
+        self._ids = set(map(id, self._parameters.values()))
+        self._on_start = on_start
         self._on_gradient = on_gradient
         self._on_end = on_end
         self._lock = threading.RLock()
         self._handles: dict[str, Any] = {}
         self._running_passes: set[int] = set()
         self.refresh()
+        _observe_losses()
+        _observers.hooks = self
+
+    def before_pass(self, loss: Tensor) -> Tensor:
+        is_nested = torch._C._current_graph_task_id() != -1
+        if is_nested or not any(id(leaf) in self._ids for leaf in leaves(loss)):
+            return loss
+        return self._on_start(loss)
 
     def refresh(self) -> None:
         """Add hooks to the parameters that have been unfrozen."""
@@ -41,6 +81,8 @@ class BackwardHooks:
                 self._handles[name] = register(partial(self._accumulated, name))
 
     def close(self) -> None:
+        if _observers.hooks is self:
+            _observers.hooks = None
         for handle in self._handles.values():
             handle.remove()
 

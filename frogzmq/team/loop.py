@@ -25,7 +25,7 @@ from frogzmq.fabric.wire.messages.heartbeats import StopRequest
 from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fabric.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
 from frogzmq.streaming.tensor import streams_of
-from frogzmq.team import out_of_memory, schedule
+from frogzmq.team import losses, out_of_memory, schedule
 from frogzmq.team.accumulation import Accumulator
 from frogzmq.team.batches import Batches, MicroBatches
 from frogzmq.team.context import TeamContext
@@ -46,6 +46,7 @@ from frogzmq.team.scaler import LossScaling
 from frogzmq.team.schedule import Spans
 from frogzmq.team.session import ENDED_EARLY, describe_crash
 from frogzmq.team.signals import SignalGuard
+from frogzmq.team.state.layout import Layout
 from frogzmq.team.state.shared import SharedState
 from frogzmq.team.totals import reduce_totals
 
@@ -91,6 +92,11 @@ def format_indices(indices: list[int]) -> str:
     return list_some(indices, LOGGED_INDICES)
 
 
+def _multiplied(loss: Tensor, factor: Tensor | float) -> Tensor:
+    with torch.enable_grad():
+        return loss * factor if isinstance(factor, Tensor) or factor != 1 else loss
+
+
 class TrainingLoop(ABC):
     """The generator behind ``Team.batches``, and the current values of the team's attributes.
 
@@ -108,6 +114,7 @@ class TrainingLoop(ABC):
         self.plan = plan
         self.source = plan.batcher.source
         self._model = model = plan.state.model
+        self._layout = Layout(model)
         self._streams = streams_of(model)
         self._devices = {weight.device for weight in model.parameters() if not weight.is_cpu}
         self._loss_scaling = LossScaling(
@@ -120,8 +127,8 @@ class TrainingLoop(ABC):
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
         self._in_team_backward = False
-        self._warns_about_padding = True
-        self._batch: Any = None  # the current batch, until it has been checked for padding
+        self._reads_losses = True  # False if no batch is ever split
+        self._batch: Any = None  # the current batch, until its backward pass
         self._member: TeamMember | None = None
         self._signals: SignalGuard | None = None
         self._iterator: Callable[[], Batches | None] = lambda: None
@@ -340,9 +347,10 @@ class TrainingLoop(ABC):
         """Return what the loop receives for ``batch``. ``upcoming`` forecasts the following local batches."""
         self.loaded = batch.spans
         self._loss_scaling.start_step()
-        accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample)
-        self._accumulator = accumulator
         self.feed.start(batch, upcoming)
+        is_split = batch.spans != batch.step or len(self.feed.parts) > 1 or self.plan.division.may_shrink
+        accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample, is_split)
+        self._accumulator = accumulator
         if self.plan.has_micro_batches:
             self._is_last_part = False
             return MicroBatches(self._micro_batches(accumulator, self.feed.parts), self)
@@ -404,9 +412,8 @@ class TrainingLoop(ABC):
         """Adjust the step after the script has had ``computed`` of its micro-batches."""
 
     def _load(self, index: int) -> Any:
-        loaded = self.feed.load(index)
-        self._batch = loaded if self._warns_about_padding else None
-        return loaded
+        self._batch = self.feed.load(index)
+        return self._batch
 
     # --------------------------------------------------------------------------------------- backward
     def backward(self, loss: Tensor, weight: float | None) -> None:
@@ -414,12 +421,12 @@ class TrainingLoop(ABC):
         self._check_backward_allowed()
         accumulator = self._accumulator
         scaled, unscaled = self._loss_scaling.scaled_and_unscaled(loss)
-        factor = self._start_pass(weight)
+        factor = self._start_pass(weight, loss)
         accumulator.add_loss(unscaled)
-        if factor:  # with a weight of 0, the mean loss is usually NaN
+        if isinstance(factor, Tensor) or factor:  # with a weight of 0, the mean loss is usually NaN
             self._in_team_backward = True
             try:
-                torch.autograd.backward(scaled if factor == 1 else scaled * factor)
+                torch.autograd.backward(_multiplied(scaled, factor))
             finally:
                 self._in_team_backward = False
         self._end_pass()
@@ -450,24 +457,31 @@ class TrainingLoop(ABC):
                 "and call backward() once for each."
             )
 
-    def _start_pass(self, weight: float | None) -> float:
-        if weight is not None:
-            self._warns_about_padding = False
-        elif self._warns_about_padding and has_padded_labels(self._batch):
-            self._warns_about_padding = False
-            self.member.log(
-                "This batch has padded labels, but its gradient is weighted by samples. If the loss is a "
-                "mean over tokens, the result differs from a single process's. Use "
-                "`team.backward(loss, weight=(labels != -100).sum())`, or with a framework, pass that "
-                "weight as its guide describes."
-            )
-        self._batch = None
-        return self._accumulator.start_pass(weight)
+    def _start_pass(self, weight: float | None, loss: Tensor | None) -> Tensor | float:
+        batch, self._batch = self._batch, None
+        terms = [losses.Term()]
+        if weight is None and loss is not None and self._reads_losses and not self.feed.batcher.is_whole:
+            terms = losses.read_terms(self._loss_scaling.unscaled_node(loss))
+            if not self.syncs:  # the script has split the batch further
+                terms.append(losses.Term())
+            if any(term.is_opaque for term in terms) and has_padded_labels(batch):
+                raise ConfigError(
+                    "This batch has padded labels, but the loss comes from compiled or custom code, so the "
+                    f"team cannot see what it is the mean of. {losses.remedy()}"
+                )
+        return self._accumulator.start_pass(weight, terms)
+
+    def _before_pass(self, loss: Tensor) -> Tensor:
+        """Return the loss that a backward pass through the model starts from."""
+        if self._in_team_backward:
+            return loss
+        self._check_backward_allowed()
+        return _multiplied(loss, self._start_pass(None, loss))
 
     def _on_gradient(self, name: str) -> None:
         if not self._accumulator.in_pass:
             self._check_backward_allowed()
-            self._start_pass(None)
+            self._start_pass(None, None)
 
     @property
     def _is_final_pass(self) -> bool:

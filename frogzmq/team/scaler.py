@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import weakref
 from collections.abc import Callable, Collection
@@ -13,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-logger = logging.getLogger(__name__)
+from frogzmq.errors import ConfigError
 
 
 class _Observers(threading.local):
@@ -55,7 +54,6 @@ class LossScaling:
         self._used: list[GradScaler] = []  # those that have scaled a loss in this step, with the latest last
         self._stepping: GradScaler | None = None  # the last one that was given the team's optimizer
         self._on_unscale: Callable[[GradScaler], None] | None = None
-        self._has_warned = False
 
     def start_step(self) -> None:
         self._used = []
@@ -84,6 +82,11 @@ class LossScaling:
     def _unshared(self) -> GradScaler | None:
         return self._stepping if self._stepping in self._used else next(reversed(self._used), None)
 
+    @property
+    def is_unshared(self) -> bool:
+        """Whether the script has used a scaler of its own, whose overflows are no sign of a fault."""
+        return self._stepping is not None or bool(self._used)
+
     def unshared_scale(self) -> float:
         """Return the factor in this member's gradients that does not come from the team's scaler."""
         return 1.0 if self._unshared is None else self._unshared.get_scale()
@@ -110,7 +113,11 @@ class LossScaling:
             if not has_loss:
                 scaler.scale(torch.zeros((), device=self._device))
             elif scaler is not assumed and scaler.get_scale() != scale:
-                self._warn_about_unknown_scaler()
+                raise ConfigError(
+                    "The team did not see the optimizer's GradScaler scale this step's loss, so it cannot "
+                    "combine the members' gradients. Call `scaler.scale(loss).backward()` in one expression, "
+                    "or pass the scaler to Team."
+                )
             if not is_known:
                 prepare(1.0 if has_loss else scaler.get_scale())
 
@@ -118,14 +125,11 @@ class LossScaling:
             prepare(scale)
         self._on_unscale = on_unscale
 
-    def _warn_about_unknown_scaler(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "The team did not see the optimizer's GradScaler scale this step's loss, so the step is "
-                "wrong if members have different scales. Call `scaler.scale(loss).backward()` in one "
-                "expression, or pass the scaler to Team."
-            )
+    def unscaled_node(self, loss: Tensor) -> Any:
+        """Return the autograd node of a loss before any scaler multiplied it. This waits for no device."""
+        node: Any = loss.grad_fn
+        is_scaled = (self.shared is not None or self._used) and _last_factor(loss) is not None
+        return node.next_functions[0][0] if is_scaled else node
 
     def scaled_and_unscaled(self, loss: Tensor) -> tuple[Tensor, Tensor]:
         factor = _last_factor(loss)

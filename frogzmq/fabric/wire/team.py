@@ -206,6 +206,25 @@ class StreamingPace(WireModel):
     micro_batch_size: Annotated[int, Field(ge=1, lt=1 << 63)]  #: The most samples that it computes at once.
 
 
+class Weighting(IntEnum):
+    """Where the weight of a backward pass comes from."""
+
+    ASSUMED = 0  #: It is the number of samples, because the loss was not recognized.
+    EVEN = 1  #: It is the denominator of the loss's mean, and equals the number of samples.
+    UNEVEN = 2  #: It is any other denominator.
+    SUM = 3  #: It is the number of samples, and the loss is a sum.
+    GIVEN = 4  #: The script has passed it.
+
+
+class Change(NamedTuple):
+    """The sum of a tensor's values at the start of a step and after the backward pass."""
+
+    before: float | None  #: None if it was not measured.
+    after: float
+    norm: float  #: Of the values after the backward pass.
+    precision: float  #: The fraction of ``norm`` by which members may differ in ``after - before``.
+
+
 class StepReport(MetricsModel):
     """What each member sends to all other members in every step, besides its gradient."""
 
@@ -219,6 +238,10 @@ class StepReport(MetricsModel):
     uplink: PerSecond = 0.0  #: Its machine's upload bandwidth in bits per second; 0 if unknown.
     may_follow: bool = True  #: Whether the team may make it a follower.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
+    weightings: list[Annotated[Weighting, Field(strict=False)]] = Field(
+        default=[]
+    )  #: Of its backward passes.
+    changes: dict[str, Change] = Field(default={})  #: Tensors that may change before the backward pass.
     loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.
     skipped: SampleSpans = Field(default=[])  #: The samples of its share that did not contribute.
     updates: bool = True  #: False if its loop skipped the batch, and so does not run the optimizer.

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from blake3 import blake3
+from torch import Tensor
 
 from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
@@ -52,7 +53,7 @@ class DiLoCoLoop(TrainingLoop):
         if plan.batcher.source.batch_ends(0) is not None:
             raise ConfigError("batches(): DiLoCo does not support a batch sampler. Use a fixed batch size.")
         super().__init__(replace(plan, batcher=replace(plan.batcher, min_size=1)))
-        self._warns_about_padding = plan.has_micro_batches  # otherwise no gradients are combined
+        self._reads_losses = plan.has_micro_batches  # otherwise no gradients are combined
         self._per_epoch = plan.batcher.steps_per_epoch
         self._state = OuterState(self._model, settings)
         if isinstance(previous, DiLoCoLoop) and plan.interrupted is not None and plan.interrupted.step:
@@ -111,7 +112,8 @@ class DiLoCoLoop(TrainingLoop):
 
     def _install_hooks(self) -> None:
         """Observe which batches and micro-batches the script trains on."""
-        self._cleanup.enter_context(closing(BackwardHooks(self._model, self._on_gradient, self._end_pass)))
+        hooks = BackwardHooks(self._model, self._before_pass, self._on_gradient, self._end_pass)
+        self._cleanup.enter_context(closing(hooks))
         register = getattr(self.plan.state.parts["optimizer"], "register_step_post_hook", None)
         if register is not None and not self.plan.has_micro_batches:
             # A script can get its gradients without a backward pass, as with `torch.autograd.grad`.
@@ -131,6 +133,7 @@ class DiLoCoLoop(TrainingLoop):
             self._seed("batch", number)
             if usable:
                 yield from self._train_on(epoch, usable)
+            self._layout.check()
             member.notify(events.BusyChanged(False))
             self._skipped_samples += schedule.count(self.skipped)
             if self._trained:
@@ -183,6 +186,9 @@ class DiLoCoLoop(TrainingLoop):
         self.counted = {self.member.id: spans}
         self.skipped = schedule.without(self._assigned, spans)
 
+    def _before_pass(self, loss: Tensor) -> Tensor:
+        return super()._before_pass(loss) if self.plan.has_micro_batches else loss
+
     def _on_gradient(self, name: str) -> None:
         if self.plan.has_micro_batches:  # otherwise a plain backward pass needs no weight
             super()._on_gradient(name)
@@ -197,9 +203,10 @@ class DiLoCoLoop(TrainingLoop):
         """Turn the accumulated gradient into the mean over this member's batch."""
         accumulator = self._accumulator
         accumulator.is_complete = True
-        if accumulator.weight and accumulator.unit != accumulator.weight:
-            scale_gradients(self._model, accumulator.unit / accumulator.weight)
-            accumulator.unit = accumulator.weight
+        accumulator.settle()
+        if accumulator.weight and accumulator.unit != accumulator.divisor:
+            scale_gradients(self._model, accumulator.unit / accumulator.divisor)
+            accumulator.unit = accumulator.divisor
         self._set_trained(schedule.without(self.loaded, accumulator.skipped))
         self.loss = accumulator.mean_loss()
         if self.loss is not None and accumulator.weight:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -18,6 +18,7 @@ ROUNDING_STEPS = 8
 
 
 class ProbedParameter(NamedTuple):
+    name: str
     value_count: int
     epsilon: float  # the relative size of one rounding step in its dtype
 
@@ -29,10 +30,10 @@ class Probe(NamedTuple):
     parameters: list[ProbedParameter]
 
     @classmethod
-    def of(cls, samples: Sequence[Tensor]) -> Probe:
+    def of(cls, samples: Mapping[str, Tensor]) -> Probe:
         return cls(
-            [value for sample in samples for value in sample.real.tolist()],
-            [ProbedParameter(len(sample), torch.finfo(sample.dtype).eps) for sample in samples],
+            [value for sample in samples.values() for value in sample.real.tolist()],
+            [ProbedParameter(name, len(part), torch.finfo(part.dtype).eps) for name, part in samples.items()],
         )
 
 
@@ -45,11 +46,17 @@ def diverged_ranks(probes: Sequence[Sequence[float]], parameters: Sequence[Probe
     return [int(rank) for rank in np.flatnonzero(~agreeing[best])]
 
 
+def most_different(probe: Probe, other: Sequence[float]) -> str:
+    """Return the name of the parameter in which another member's values differ most from ``probe``."""
+    names = [parameter.name for parameter in probe.parameters for _ in range(parameter.value_count)]
+    return names[int(np.abs(np.subtract(probe.values, other)).argmax())]
+
+
 def _tolerances(magnitudes: np.ndarray, parameters: Sequence[ProbedParameter]) -> np.ndarray:
     """Return the largest acceptable difference for each probed value."""
     tolerances = np.full_like(magnitudes, DRIFT_TOLERANCE * magnitudes.max(initial=0))
     start = 0
-    for count, epsilon in parameters:
+    for _, count, epsilon in parameters:
         run = slice(start, start + count)
         rounding = ROUNDING_STEPS * epsilon * magnitudes[run].max(initial=0)
         tolerances[run] = np.maximum(tolerances[run], rounding)

@@ -15,18 +15,22 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, cast
 
+from torch import Tensor
+
 from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
-from frogzmq.fabric.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport
+from frogzmq.fabric.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport, Weighting
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
-from frogzmq.team.gradients.drift import Probe, diverged_ranks
+from frogzmq.team.gradients.consistency import ReportChecks
+from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.gradients.exchange import Encoding, GradientExchange
 from frogzmq.team.gradients.messages import StepLogger
+from frogzmq.team.gradients.optimizers import ALTERNATING_ADVICE, OptimizerWatch
 from frogzmq.team.gradients.replica import ACCUMULATION_ADVICE, Replica
 from frogzmq.team.gradients.selection import SampleSelector
 from frogzmq.team.gradients.timing import StepTimer
@@ -38,7 +42,6 @@ from frogzmq.team.protocol import events
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
-from frogzmq.team.protocol.samples import LIKELY_CAUSES, NOT_COMPARED, digests_differ
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content, LocalResult
@@ -53,7 +56,15 @@ class GradientLoop(TrainingLoop):
     def __init__(self, plan: LoopPlan, bits: int | None, use_script_settings: bool) -> None:
         super().__init__(plan)
         self._encoding = Encoding.with_bits(bits)
-        self._replica = Replica(plan.state, use_script_settings, quantized=bool(self._encoding.quantizer))
+        self._is_handwritten = plan.state.base.caller == "Team"  # otherwise a framework runs the loop
+        if self._is_handwritten:
+            plan.state.check_schedulers()
+        self._replica = Replica(
+            plan.state,
+            use_script_settings,
+            quantized=bool(self._encoding.quantizer),
+            broadcast_buffers=plan.broadcast_buffers,
+        )
         trainable = [weight for weight in self._model.parameters() if weight.requires_grad]
         self._gradient_size = GradientSize(
             sum(weight.numel() for weight in trainable),
@@ -69,6 +80,9 @@ class GradientLoop(TrainingLoop):
         self._has_taken_over = False  # samples of an overdue member, in the current step
         self._step_without_idle: int | None = None
         self._diverged = False
+        self._has_updated = False  # whether an optimizer has begun its step in the current iteration
+        self._asks_for_epoch_end: bool | None = None  # whether the script does; None before its first step
+        self._before_epoch_end: Content | None = None  # see ``_end_skipped_epoch``
         self._timer = StepTimer(plan.context, self._streams, plan.batcher.micro_batch_size)
         self._step_metrics: dict[str, float] = {}
         self._placeholder_weights = ExitStack()
@@ -83,6 +97,9 @@ class GradientLoop(TrainingLoop):
 
     @property
     def is_epoch_end(self) -> bool:
+        self._asks_for_epoch_end = True
+        if not self._awaits_backward:
+            self._undo_placeholder_step()
         return self.position.epoch > self._began.epoch
 
     @property
@@ -104,20 +121,18 @@ class GradientLoop(TrainingLoop):
         return TeamMember(context, self._replica, run_plan, options, self._is_complete, Stepping(), handoff)
 
     def _install_hooks(self) -> BackwardHooks:
-        hooks = self._cleanup.enter_context(
-            closing(BackwardHooks(self._model, self._on_gradient, self._end_pass))
-        )
+        hooks = BackwardHooks(self._model, self._before_pass, self._on_gradient, self._end_pass)
+        self._cleanup.enter_context(closing(hooks))
         self._cleanup.enter_context(closing(self._replica)).reject_leftover_gradients()
-        register = getattr(self.plan.state.parts["optimizer"], "register_step_post_hook", None)
-        if register is not None:
-            self._cleanup.enter_context(register(self._after_optimizer_step))
+        self._optimizers = OptimizerWatch(self.plan.state, self._before_update, self._after_update)
+        self._cleanup.enter_context(closing(self._optimizers))
         return hooks
 
     def _leave(self, clean: bool, reason: str) -> None:
         self._cleanup.close()
         self._placeholder_weights.close()
         if self.member.is_stable:  # the loop ended in a step that has no result
-            self._restore_buffers()
+            self._replica.undo_step()
         self._exchange = None
         if self._skipped_samples:
             self.member.log(
@@ -139,10 +154,14 @@ class GradientLoop(TrainingLoop):
         member.on_publish = self._deliver_signal
         self._selector = SampleSelector(self._loader, self.feed, self.plan.batcher.allows_idle)
         self._logger = StepLogger(member.log, self.plan.division, self.plan.context.clock)
+        self._checks = ReportChecks(member, self.source, self._replica.changes)
         hooks = self._install_hooks()
         while (step := self._next_step()) is not None:
             if isinstance(step, events.ReplayStep) and not cast(Content, step.result).value["updates"]:
-                self._obtain_result(skipped=False)
+                if step.result.position.epoch > self.epoch:
+                    yield from self._end_skipped_epoch()
+                if self._awaits_backward:
+                    self._obtain_result(skipped=False)
                 continue
             if isinstance(step, events.RunStep):
                 share = self._plan_step(step.view, member.group).assigned[step.view.rank]
@@ -155,13 +174,51 @@ class GradientLoop(TrainingLoop):
             yield self._start_step() if isinstance(step, events.RunStep) else self._start_replay(step)
             if self._awaits_backward:
                 self._skip_step()
+            else:
+                self._asks_for_epoch_end = bool(self._asks_for_epoch_end)
+
+    def _end_skipped_epoch(self) -> Iterator[Any]:
+        """Lead the script to its end-of-epoch work, although all members have skipped the epoch's last batch.
+
+        It gets a placeholder without gradients. What it does to the state on its way there, such as a
+        scheduler's step, is undone when it reads ``is_epoch_end``.
+        """
+        if not self._is_handwritten or self._asks_for_epoch_end is False:
+            return
+        self._held, self._has_placeholder = [], True
+        self._before_epoch_end = Content.copy_of(self.position, self._replica.read())
+        for batch in self._selector.earlier_batches(self.position):
+            yield self._start_batch(batch, iter(()), 1.0)
+            if not self._awaits_backward:
+                self._undo_placeholder_step()
+                return
+            self._replica.undo_step()
+        self._before_epoch_end = None
+        if self._asks_for_epoch_end:
+            raise ConfigError(
+                f"The loop skipped the last batch of epoch {self.epoch}, and there is no other that it "
+                "accepts, so its code under `if team.is_epoch_end:` cannot run. Instead of `continue`, call "
+                "team.backward(loss, weight=0) for such a batch, and weight=len(batch) for the others."
+            )
+
+    def _undo_placeholder_step(self) -> None:
+        state, self._before_epoch_end = self._before_epoch_end, None
+        if state is not None:
+            gradients = [
+                (weight, weight.grad) for weight in self._model.parameters()
+            ]  # a scaler may need them
+            self._replica.load(state.value, "the state before the epoch's end")
+            for weight, gradient in gradients:
+                weight.grad = gradient
 
     # ------------------------------------------------------------------------------ before the backward
     def _next_step(self) -> events.RunStep | events.ReplayStep | None:
         self.loaded = []
         self.counted = {}
         self.skipped = []
-        self._has_taken_over = self._is_discarded = False
+        self._has_taken_over = self._is_discarded = self._has_updated = False
+        self._layout.check()  # before the state is published
+        self._optimizers.start_step()
         self.plan.state.extend_schedules()
         self._replica.start_step()
         step = self.member.next_step()
@@ -231,7 +288,7 @@ class GradientLoop(TrainingLoop):
         if self._exchange is not None:
             self._exchange.discard()
         super()._discard_gradient()
-        self._restore_buffers()
+        self._replica.undo_step()
         self._timer.restart_step(self.feed.max_size)
 
     def _take_over(self, spans: Spans) -> events.SamplesAdded:
@@ -247,23 +304,36 @@ class GradientLoop(TrainingLoop):
     # ---------------------------------------------------------------------------------- in the backward
     def _check_backward_allowed(self) -> None:
         if self.is_running and not self._awaits_backward:
+            advice = (
+                "Sum the losses and call it once, or run all calls but the last under `with team.no_sync():`."
+            )
             raise ConfigError(
-                f"backward() was called a second time in step {self.step}. Sum the losses and call it once, "
-                "or run all calls but the last under `with team.no_sync():`."
+                f"backward() was called a second time in step {self.step}. "
+                + (ALTERNATING_ADVICE if self._has_updated else advice)
             )
         super()._check_backward_allowed()
+
+    def _before_pass(self, loss: Tensor) -> Tensor:
+        self._optimizers.on_loss(loss)
+        return super()._before_pass(loss)
 
     def _on_gradient(self, name: str) -> None:
         super()._on_gradient(name)
         if self._held and self._is_final_pass and not self._began_alone:
             self._start_exchange(skipped=False).on_gradient(name)
 
-    def _after_optimizer_step(self, *_: object) -> None:
-        if self._awaits_backward:
+    def _before_update(self) -> None:
+        self._has_updated = True
+        self._replica.changes.check_not_moved_back()
+
+    def _after_update(self) -> None:
+        if (
+            self._awaits_backward
+        ):  # checked afterward, because a closure runs the backward pass within the step
             raise ConfigError(
                 f"optimizer.step() was called in step {self.step} before the last backward() call, so it did "
                 "not use the team's gradients. To skip a batch, use `continue`. With micro-batches, call "
-                "optimizer.step() after the loop over them."
+                f"optimizer.step() after the loop over them. {ALTERNATING_ADVICE}"
             )
 
     def _skip_step(self) -> None:
@@ -273,12 +343,8 @@ class GradientLoop(TrainingLoop):
                 f"batch. {ACCUMULATION_ADVICE}"
             )
         self._model.zero_grad()
-        self._restore_buffers()
+        self._replica.undo_step()
         self._obtain_result(skipped=True)
-
-    def _restore_buffers(self) -> None:
-        """Undo the forward passes of a step that gets no result. They may have put NaN into the buffers."""
-        self._replica.set_buffers(self._replica.saved_buffers)
 
     def _complete_gradient(self) -> None:
         self._accumulator.is_complete = True
@@ -294,14 +360,15 @@ class GradientLoop(TrainingLoop):
                 len(self.feed.parts) * batcher.micro_batch_size if batcher.is_whole else count(self.loaded)
             )
             self._timer.end_work(batcher.cost(self.epoch, self.loaded), samples)
+        self._check_passes()
         result = self._obtain_result(skipped=False)
         if self._awaits_backward:  # it has taken over samples
             return
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
             self._is_discarded = True
-        elif not result["updates"]:  # the team skipped this step, but this loop will run the optimizer
-            self._diverged = True
+        elif not (result["updates"] or self._before_epoch_end):
+            self._diverged = True  # the team skipped this step, but this loop will run the optimizer
         if result is not None:
             prepare = partial(self._prepare_for_scaler, has_gradients(result))
             self._loss_scaling.prepare_result(prepare, has_loss=bool(self._accumulator.passes))
@@ -309,6 +376,15 @@ class GradientLoop(TrainingLoop):
             self._diverged = False
             self.member.notify(events.StateDiverged())
         self._seed("team", self.position.step)
+
+    def _check_passes(self) -> None:
+        """Refuse what this member's forward and backward passes have done, before the step gets a result."""
+        self._accumulator.settle()
+        changes, batcher = self._replica.changes, self.plan.batcher
+        if changes.measure():
+            self._layout.check()
+            if not (batcher.is_whole and batcher.micro_batch_size == batcher.batch_size):
+                changes.check_alone()
 
     def _prepare_for_scaler(self, result_has_gradients: bool, scale: float) -> None:
         if not result_has_gradients:
@@ -412,7 +488,8 @@ class GradientLoop(TrainingLoop):
         assert steps is not None
         self._timer.start_exchange()
         position = self.position
-        after = schedule.advance(position, steps.view.id, steps.assigned, self._selector.epoch_size(position))
+        epoch_size = self._selector.epoch_size(position)
+        after = schedule.advance(position, steps.view.id, steps.assigned, epoch_size)
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
         ends = [position.pool[-1][0], *(end for spans in steps.assigned for _, end in spans)]
         contributed = self._contributed(skipped)
@@ -424,6 +501,8 @@ class GradientLoop(TrainingLoop):
             "speed": self._timer.speed,
             "pace": self._timer.pace,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
+            "weightings": sorted(self._accumulator.weightings) if contributed else [],
+            "changes": self._replica.changes.report if contributed else {},
             "loss": self._accumulator.loss_sum() if contributed else None,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
             "updates": not skipped,
@@ -439,46 +518,29 @@ class GradientLoop(TrainingLoop):
         exchanged = self._start_exchange(skipped).finish(
             steps.gatherers[has_probe], fields, self._unit(skipped), self.member.is_alone()
         )
-        if not self.source.length:
-            if not self._labels_agree(steps, exchanged.reports):
-                return None  # the members that differ leave, as after a failure
-            digest = exchanged.reports[0].stream_digest if after.epoch == position.epoch else None
-            after = after.model_copy(update={"stream_digest": digest})
-        if any(report.check != check for report in exchanged.reports):
-            raise Mismatch(
-                f"The members' datasets have different lengths or sample orders in epoch {self.epoch}. Use "
-                "the same dataset on all members, and a sampler whose order depends only on its seed. "
-                + LIKELY_CAUSES
-            )
+        if not self._checks.agree(steps, exchanged.reports):
+            return None  # the members that differ leave, as after a failure
         if exchanged.weight and not exchanged.reports[steps.view.rank].finite:
             self._loss_scaling.back_off()
         self._timer.end_exchange()
         self.member.exchange_s = self._timer.waited_s
         result = steps.conclude(exchanged)
+        if any(steps.retries.retried):
+            after = schedule.advance(position, steps.view.id, steps.consumed, epoch_size)
+        if not self.source.length:
+            is_known = after.epoch == position.epoch and not any(steps.retries.retried)
+            after = after.model_copy(
+                update={"stream_digest": exchanged.reports[0].stream_digest if is_known else None}
+            )
         if result["loss"] is not None:
-            after = schedule.add_loss(after, position.epoch, result["loss"], exchanged.weight)
+            is_given = any(Weighting.GIVEN in report.weightings for report in exchanged.reports)
+            weight = exchanged.weight if is_given else sum(map(count, result["counted"].values()))
+            after = schedule.add_loss(after, position.epoch, result["loss"], weight)
         if self.plan.division.estimates_speedup:
             work = [steps.batcher.cost(position.epoch, spans) for spans in steps.assigned]
             steps.speedup.record(work, exchanged.reports)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return LocalResult(after, result) if exchanged.gradients is None else Content(after, result)
-
-    def _labels_agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
-        """Return whether all members have the leader's stream. Raise ``Mismatch`` if this one has another."""
-        digests = [report.stream_digest for report in reports]
-        if digests_differ(digests[0], digests[steps.view.rank]):
-            raise Mismatch(
-                f"This process does not match the team of {steps.names[0]}: its iterable dataset yields "
-                f"other labels or token ids, so samples would be missed or repeated. {LIKELY_CAUSES} If "
-                "the dataset has its own generator, create it in __iter__, so that a late member gets the "
-                "same order."
-            )
-        if None in digests and len(digests) > 1 and steps.view.rank == 0:
-            self.member.log_once(NOT_COMPARED)
-        position = self.position
-        if digests_differ(position.stream_digest, self.source.stream_digest(position.pool[-1][0])):
-            self.member.report_other_stream()
-        return not any(digests_differ(digests[0], digest) for digest in digests)
 
     def _inspect_reports(
         self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe
@@ -490,10 +552,11 @@ class GradientLoop(TrainingLoop):
         self._logger.log_skipped(
             steps, reports, self.step, lambda spans: self.source.indices(self.epoch, spans)
         )
-        if reports[0].probe and len(reports) > 1:
-            for rank in diverged_ranks([report.probe for report in reports], probe.parameters):
-                self._logger.log_diverged(steps.names[rank], next_step)
-                self._diverged |= rank == steps.view.rank
+        for rank in self._checks.diverged(steps, reports, probe):
+            self._logger.log_diverged(steps.names[rank], next_step)
+            self._diverged |= rank == steps.view.rank
+        if steps.view.rank in steps.retries.refuted and not self._loss_scaling.is_unshared:
+            self._checks.count_refuted_gradient()
 
     # ------------------------------------------------------------------------------------------ metrics
     def _report_progress(self, result: StepResult) -> None:

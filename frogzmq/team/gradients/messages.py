@@ -194,11 +194,14 @@ class StepLogger:
     def log_skipped(
         self, steps: ViewSteps, reports: list[StepReport], step: int, indices: Callable[[Spans], list[int]]
     ) -> None:
-        for name, spans, report in zip(steps.names, steps.assigned, reports, strict=True):
+        for rank, (name, spans, report) in enumerate(zip(steps.names, steps.assigned, reports, strict=True)):
             if not report.finite:
+                outcome = (
+                    "Another member tries them next." if steps.retries.retried[rank] else "They are skipped."
+                )
                 self._log_skip(
                     f"The gradient of {name} in step {step} contained NaN or infinity and was left out. Its "
-                    f"samples had the dataset indices {format_indices(indices(spans))}."
+                    f"samples had the dataset indices {format_indices(indices(spans))}. {outcome}"
                 )
             elif report.skipped:
                 self._log_skip(
@@ -219,7 +222,5 @@ class StepLogger:
     def log_diverged(self, name: str, step: int) -> None:
         self._log(
             f"The parameters of {name} differ from the team's at step {step}, so it will fetch the team's "
-            "state. If this happens again, the script or a callback updates the members differently. In your "
-            "own loop, pass every object that changes during training to Team(), and use team.step instead "
-            "of a step counter."
+            "state."
         )

@@ -16,6 +16,7 @@ from frogzmq.backend.tensors.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.gradients.changes import EarlyChanges
 from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, SharedState
 
@@ -39,12 +40,21 @@ class Replica:
     it is disabled. The state that other threads read during a step therefore has what ``start_step`` saved.
 
     Attributes:
+        changes: Watches what the script changes before a step has its result.
         trainable: The names of the parameters that require gradients.
         buckets: The names of the parameters that are reduced together, in the order of reduction.
         allows_overlap: Whether buckets are sent during the backward pass. False once one was too early.
     """
 
-    def __init__(self, state: SharedState, use_script_settings: bool, *, quantized: bool = False) -> None:
+    def __init__(
+        self,
+        state: SharedState,
+        use_script_settings: bool,
+        *,
+        quantized: bool = False,
+        broadcast_buffers: bool = False,
+    ) -> None:
+        self.changes = EarlyChanges(state, broadcast_buffers)
         self._is_quantized = quantized
         self._max_bucket_bytes = 0
         self._state = state
@@ -70,6 +80,9 @@ class Replica:
         self.synchronize()  # the optimizer may have run on a stream other than the current one
         state = self._state.read()
         state["model"].update(self.saved_buffers)
+        state["model"].update(
+            {key: saved for key, saved in self.changes.saved.items() if key in state["model"]}
+        )
         # The script may have added parameters to the optimizer since, and the state has that group.
         trainable = self._saved_trainable | set(self._state.optimized())
         state[REQUIRES_GRAD_KEY] = [name for name, weight in self.parameters.items() if weight in trainable]
@@ -90,6 +103,12 @@ class Replica:
     def start_step(self) -> None:
         self._saved_trainable = {weight for weight in self.parameters.values() if weight.requires_grad}
         self.saved_buffers = {name: buffer.detach().clone() for name, buffer in self.buffers().items()}
+        self.changes.start_step()
+
+    def undo_step(self) -> None:
+        """Undo the forward passes of a step that gets no result. They may have put NaN into the buffers."""
+        self.set_buffers(self.saved_buffers)
+        self.changes.restore()
 
     # -------------------------------------------------------------------------------------- gradients
     def refresh(self, *, has_slow_link: bool = False) -> None:
@@ -216,4 +235,4 @@ class Replica:
             for index in range(PROBED_PARAMETERS)
         ]
         samples = host_copies({name: sample_values(self.parameters[name], PROBED_VALUES) for name in names})
-        return Probe.of([samples[name] for name in names])
+        return Probe.of(samples)

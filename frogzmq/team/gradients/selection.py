@@ -14,6 +14,8 @@ from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.schedule import Spans
 from frogzmq.team.state.content import Content
 
+EARLIER_BATCHES = 20
+
 
 class SampleSelector:
     """Selects this member's samples. ``feed`` has the batcher of the current view."""
@@ -47,6 +49,18 @@ class SampleSelector:
         """Return a placeholder of samples that counted in the step, if the loop needs one."""
         spans = [] if self._allows_idle else self._replay_placeholder(position, result, attempt)
         return LocalBatch(position.epoch, spans, spans)
+
+    def earlier_batches(self, position: Position) -> Iterator[LocalBatch]:
+        """Yield the epoch's first batches, as placeholders for a step that the loop has skipped."""
+        batcher = self._feed.batcher
+        readable = self.epoch_size(position) if batcher.source.length else 0  # a stream cannot go back
+        earlier = schedule.without([(0, readable)], position.pool)
+        for spans in schedule.split(
+            schedule.first(earlier, EARLIER_BATCHES * batcher.batch_size), batcher.batch_size
+        ):
+            if usable := self._loader.usable(position.epoch, spans):
+                usable = batcher.first_batch(position.epoch, usable) if batcher.is_whole else usable
+                yield LocalBatch(position.epoch, usable, usable)
 
     def _replay_placeholder(self, position: Position, result: Content, attempt: int) -> Spans:
         """Return samples that counted in the step, and other ones for each attempt."""

@@ -8,11 +8,12 @@ from typing import Any, TypedDict
 from torch import Tensor
 
 from frogzmq.fabric.client.group import GroupHandle
-from frogzmq.fabric.wire.team import StepReport
+from frogzmq.fabric.wire.team import StepReport, Weighting
 from frogzmq.team import schedule
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.gather import ReportGatherer
 from frogzmq.team.gradients.exchange import Exchanged
+from frogzmq.team.gradients.retries import Retries
 from frogzmq.team.gradients.speedup import SpeedupMeter
 from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.protocol.encodings import GradientSize
@@ -71,34 +72,43 @@ class ViewSteps:
         self.speedup = SpeedupMeter(len(view.members))
         self.payoff = Payoff(view, self.batcher.typical_sizes(), suffices, gradient)
         self.assigned: list[Spans] = []
+        self.retries = Retries(len(view.members))
         self.weight_per_sample = 1.0
         self.has_slow_link = False
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
         self.gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
 
+    @property
+    def consumed(self) -> list[Spans]:
+        """Each rank's samples that leave the pool with the step that was concluded last."""
+        return list(map(schedule.without, self.assigned, self.retries.retried))
+
     def conclude(self, exchanged: Exchanged) -> dict[str, Any]:
         """Return the ``StepResult`` of the current step, and prepare for the next one."""
         reports = exchanged.reports
+        self.retries.record(self.assigned, reports)
         counted = {
             member.beat.id: schedule.without(spans, report.skipped) if report.finite else []
             for member, spans, report in zip(self.view.members, self.assigned, reports, strict=True)
         }
         skipped = [
             span
-            for spans, used in zip(self.assigned, counted.values(), strict=True)
+            for spans, used in zip(self.consumed, counted.values(), strict=True)
             for span in schedule.without(spans, used)
         ]
         losses = [report.loss for report in reports if report.weight and report.finite]
+        is_sum = any(Weighting.SUM in report.weightings for report in reports)
         loss = None
         if None not in losses:
-            loss = sum(value or 0.0 for value in losses) / exchanged.weight if exchanged.weight else math.nan
+            divisor = 1.0 if is_sum else exchanged.weight
+            loss = sum(value or 0.0 for value in losses) / divisor if exchanged.weight else math.nan
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
         self.has_slow_link = any(0 < report.uplink < SLOW_UPLINK_BPS for report in reports)
-        self.planner.complete_step(reported_paces(reports))
+        self.planner.complete_step(reported_paces(reports), self.retries.pinned)
         result = StepResult(
             gradients=exchanged.gradients,
-            scale=exchanged.scale,
+            scale=exchanged.scale * exchanged.weight if is_sum else exchanged.scale,
             buffers=exchanged.buffers,
             counted=counted,
             skipped=schedule.union(skipped),

@@ -28,7 +28,8 @@ class Planner(Protocol):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         """Return each member's samples for a later step, assuming that the speeds stay the same."""
 
-    def complete_step(self, measured_speeds: Speeds) -> None: ...
+    def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
+        """End a step. A rank that has ``pinned`` samples gets exactly those in the next one."""
 
     def shares(self) -> list[int]:
         """Return each member's number of samples in a typical step."""
@@ -49,9 +50,9 @@ class SharePlanner(Planner):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         return schedule.assign(pool, self._batch_size, self._speeds, self._min_share)
 
-    def complete_step(self, measured_speeds: Speeds) -> None:
+    def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
         self._speeds = schedule.rebalance(self._batch_size, self._speeds, measured_speeds, self._min_share)
-        self._held = []
+        self._held = list(pinned)
 
     def shares(self) -> list[int]:
         return schedule.shares(self._batch_size, self._speeds, self._min_share)
@@ -167,9 +168,9 @@ class PiecePlanner(Planner):
 
         return [rank for rank in idle if self._missing_measurements[rank] or is_due(rank)]
 
-    def complete_step(self, measured_speeds: Speeds) -> None:
+    def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
         self._measured = measured_speeds
-        self._held = [[] for _ in self._ranks]
+        self._held = list(pinned)
         planned_s = self._step_time(schedule.distribute(self._costs, self._size, self._speeds))
         best_s = self._step_time(schedule.distribute(self._costs, self._size, measured_speeds))
         has_guesses = not all(pace.speed for pace in schedule.as_paces(self._speeds))

@@ -13,6 +13,11 @@ from frogzmq.team.setup.settings import PER_DEVICE_OPTIONS, function_fields
 PER_GROUP_LISTS = ("base_lrs", "lr_lambdas", "min_lrs", "max_lrs", "base_momentums", "max_momentums")
 
 
+def parameters_of(optimizer: Any) -> list[torch.Tensor]:
+    """Return the parameters of all groups. An object that is not an optimizer has none."""
+    return [weight for group in getattr(optimizer, "param_groups", ()) for weight in group["params"]]
+
+
 def load_optimizer(
     optimizer: Any, state: Mapping[str, Any], parameters: list[list[torch.Tensor]] | None
 ) -> None:

@@ -25,8 +25,11 @@ T = TypeVar("T")
 
 
 def instances_of(kind: type[T]) -> list[T]:
-    """Return all objects of a class in this process. Unlike ``isinstance``, this runs none of their code."""
-    return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
+    """Return all objects of a class in this process. Each of them refers to its class."""
+    kinds = [kind]
+    for known in kinds:  # which grows
+        kinds += type.__subclasses__(known)
+    return [candidate for candidate in gc.get_referrers(*kinds) if issubclass(type(candidate), kind)]
 
 
 def ids_within(parts: Iterable[Any]) -> set[int]:

@@ -21,13 +21,14 @@ from frogzmq.team.setup import settings
 from frogzmq.team.setup.fields import shorten
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.frozen import FrozenBase
-from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer
+from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer, parameters_of
 from frogzmq.team.state.model_state import fit_model_state, load_model_state, with_own_devices
 from frogzmq.team.state.overrides import OptimizerSetup
 from frogzmq.team.state.preflight import (
     check_round_trip,
     check_streamed,
     reject_offloaded,
+    schedulers_left_out,
     warn_about_unsaved_parameters,
 )
 
@@ -82,16 +83,11 @@ class SharedState:
                 raise ConfigError(
                     f"Team: The argument {key} ({type(part).__name__}) must have state_dict() and "
                     "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
-                    "timeout, exchange, config, resume, frozen and follow."
+                    "timeout, exchange, config, resume, frozen, follow and broadcast_buffers."
                 )
             reject_offloaded(key, part)
             check_round_trip(name, part, self._load_own_model if key == "model" else None, verify_frozen)
-            trained = {weight for group in getattr(part, "param_groups", ()) for weight in group["params"]}
-            if trained - set(model.parameters()):
-                raise ConfigError(
-                    f"Team: {name} has parameters that are not part of the model, so their gradients would "
-                    "not be averaged. Pass all layers as one module, such as an nn.ModuleList."
-                )
+        self.check_optimized()
         if METADATA_KEY in others:
             raise ConfigError(
                 f"Team: The name {METADATA_KEY} is reserved. Use another name for that argument."
@@ -99,6 +95,28 @@ class SharedState:
         self._record_settings()
         # Functions of added groups that a rollback removed, by scheduler and index.
         self._removed_functions: dict[tuple[str, int], Any] = {}
+
+    def check_optimized(self) -> None:
+        """Raise ``ConfigError`` if an optimizer has parameters that the model lacks."""
+        own = set(self.model.parameters())
+        for key, part in self.parts.items():
+            if not own.issuperset(parameters_of(part)):
+                raise ConfigError(
+                    f"Team: {part_label(key, {key: settings.class_name(part)})} has parameters that are not "
+                    "part of the model, so their gradients would not be averaged. Pass all layers as one "
+                    "module, such as an nn.ModuleList."
+                )
+
+    def check_schedulers(self) -> None:
+        """Raise ``ConfigError`` if an optimizer has a scheduler that is not a part."""
+        optimizers = [part for part in self.parts.values() if hasattr(part, "param_groups")]
+        for optimizer in optimizers:
+            for scheduler in schedulers_left_out(optimizer, self.parts.values()):
+                raise ConfigError(
+                    f"Team: The optimizer's {type(scheduler).__name__} was not passed to the team, so a "
+                    "member that joins or resumes would have the wrong learning rate. Pass it, as in "
+                    "Team(model, optimizer, scheduler)."
+                )
 
     def _load_own_model(self, saved: dict[str, Any]) -> None:
         base = self.base
@@ -190,8 +208,13 @@ class SharedState:
 
     def optimized(self) -> list[torch.Tensor]:
         """Return the optimizer's parameters that are not frozen."""
-        groups = getattr(self.parts["optimizer"], "param_groups", ())
-        return [weight for group in groups for weight in group["params"] if weight.requires_grad]
+        return [weight for weight in parameters_of(self.parts["optimizer"]) if weight.requires_grad]
+
+    def trained(self) -> set[torch.Tensor]:
+        """Return the parameters that any of the optimizers updates."""
+        return {
+            weight for part in self.parts.values() for weight in parameters_of(part) if weight.requires_grad
+        }
 
     def extend_schedules(self) -> None:
         """Prepare the schedulers and optimizers for the next step.
