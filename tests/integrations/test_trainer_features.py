@@ -187,7 +187,7 @@ def test_idle_members_are_explained_and_another_batch_size_is_refused(members, t
     members.collect_until(lambda: small.has_exited)
     (third,) = start(members, large, tmp_path, "d")
     assert_same_run(finished(members, a, b, third), stock(members, large, tmp_path), ["total_flos"])
-    assert "whole_batches is True, with 2 samples per micro-batch here" in small.error
+    assert "whole_batches is True, with 4 samples per micro-batch here" in small.error
 
 
 # ------------------------------------------------------------------------------------------------ state

@@ -9,6 +9,7 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from frogzmq.integrations import loss_weights
 from frogzmq.team.batches import MicroBatches
+from frogzmq.team.losses import read_terms
 
 
 def first_batch(loader: DataLoader[Any]) -> Any:
@@ -43,4 +44,8 @@ class LossWeights:
             return 1.0
         if self._is_per_sample:
             return samples
-        return loss_weights.count_labels(batch, self._shifts_labels) if self._is_transformers else None
+        if not self._is_transformers:
+            return None
+        if any(term.is_sum or term.denominator is not None for term in read_terms(loss.grad_fn)):
+            return None  # the team reads those, which may have class weights. A fused loss hides its nodes.
+        return loss_weights.count_labels(batch, self._shifts_labels)
