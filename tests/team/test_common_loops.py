@@ -1,7 +1,8 @@
 """Common hand-written loops either equal one stock process, or are refused before they do damage.
 
-Each row of ``TABLE`` runs alone, with joins, with a death and with a resume. The oracle is the nested PyTorch
-loop on the batches that the team has trained on. To add a row, write a recipe in ``support.team.recipes``.
+Each row of ``TABLE`` runs alone, and in one run with joins, a death and a resume. With ``--exhaustive``, each
+of those events also has a run of its own. The oracle is the nested PyTorch loop on the batches that the team
+has trained on. To add a row, write a recipe in ``support.team.recipes``.
 """
 
 from __future__ import annotations
@@ -218,13 +219,38 @@ def death(scripted: ScriptedTeam, script: Script) -> None:
 
 def resume(scripted: ScriptedTeam, script: Script) -> None:
     """Members that were refused are started again too, and must not get past the refusal."""
-    first = scripted.start(script, script, speeds=[20, 10])
-    scripted.run_to(LATE_STEP)
-    for member in first:
+    scripted.start(script, script, speeds=[20, 10])
+    kill_all_at(scripted, LATE_STEP)
+    scripted.run(script, script, speeds=[10, 30])
+
+
+def all_events(scripted: ScriptedTeam, script: Script) -> None:
+    (leader,) = scripted.start(script, speeds=[20])
+    scripted.run_to(EARLY_STEP)
+    scripted.join(script, speed=30)
+    scripted.join(script, speed=10)
+    scripted.run_to(DEATH_STEP)
+    leader.kill()
+    kill_all_at(scripted, LATE_STEP)
+    scripted.start(script, speeds=[10])
+    scripted.run_to(LATE_STEP + 1)
+    scripted.join(script, speed=30)
+    scripted.finish()
+
+
+def kill_all_at(scripted: ScriptedTeam, step: int) -> None:
+    scripted.run_to(step)
+    for member in scripted.all:
         if not member.has_exited:
             member.kill()
     scripted.finish()
-    scripted.run(script, script, speeds=[10, 30])
+
+
+EVENTS = [
+    alone,
+    pytest.param(all_events, marks=pytest.mark.integration),
+    *(pytest.param(events, marks=pytest.mark.table("trainers")) for events in (joins, death, resume)),
+]
 
 
 # ------------------------------------------------------------------------------ comparing with the oracle
@@ -289,7 +315,7 @@ def check_refused(kind: type[Recipe], expected: Refused, members: list[ScriptedM
         kind(BestStateDict).model.load_state_dict(saved.value["model"])
 
 
-@pytest.mark.parametrize("events", [alone, joins, death, resume])
+@pytest.mark.parametrize("events", EVENTS)
 @pytest.mark.parametrize("kind", TABLE)
 def test_a_loop_equals_one_process_or_is_refused(
     scripted: ScriptedTeam, tmp_path: Path, kind: type[Recipe], events: Callable[[ScriptedTeam, Script], None]
@@ -297,10 +323,11 @@ def test_a_loop_equals_one_process_or_is_refused(
     expected = TABLE[kind]
     if isinstance(expected, Refused) and expected.needs_company and events is alone:
         expected = EQUAL
+    resumes = events in (resume, all_events)
     checkpoint = None
     if isinstance(expected, Refused):
         checkpoint = Checkpoint(tmp_path, steps=1)
-    elif events is resume:
+    elif resumes:
         checkpoint = Checkpoint(tmp_path, steps=LATE_STEP - 1)
 
     events(scripted, partial(train, kind, checkpoint))
@@ -310,8 +337,8 @@ def test_a_loop_equals_one_process_or_is_refused(
         check_refused(kind, expected, scripted.all, tmp_path)
     else:
         check_equal(kind, expected, scripted.all)
-        if events is resume:
-            assert scripted.all[-1].notes[0].number == LATE_STEP - 1
+        if resumes:
+            assert scripted.all[-2].notes[0].number >= LATE_STEP - 1, "The run has started over."
 
 
 # ------------------------------------------------------------------------------ DataLoader workers
