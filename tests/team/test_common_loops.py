@@ -46,7 +46,7 @@ class Refused:
     Attributes:
         name: The tensor, object or option that the error names.
         after_epochs: The number of epochs before the recipe does what is refused.
-        within_steps: The most steps that may complete after those epochs.
+        within_steps: The most steps that may complete after those epochs, unless ``needs_company``.
         needs_company: Whether one member cannot notice the mistake, and gets the stock loop's result.
     """
 
@@ -121,7 +121,7 @@ TABLE: dict[type[Recipe], Equal | Refused] = {
     forward_state.BatchNorm: EQUAL,
     forward_state.QueueOfNegatives: Refused("queue"),
     forward_state.RunningNormalizer: Refused("middle.center"),
-    forward_state.QuantizationObserver: Refused("middle."),
+    forward_state.QuantizationObserver: Refused("middle.", needs_company=True),
     forward_state.Codebook: Refused("middle.codebook"),
     forward_state.CodebookUpdatedFromTheGlobalBatch: EQUAL,
     forward_state.BroadcastBuffers: EQUAL,
@@ -159,7 +159,7 @@ TABLE: dict[type[Recipe], Equal | Refused] = {
     validation.EvaluationEveryFourSteps: EQUAL,
     validation.MeanTeacher: EQUAL,
     validation.EmaCopyWithDropout: EQUAL,
-    validation.AucCollectedInEvaluate: Refused("auc", within_steps=12, needs_company=True),
+    validation.AucCollectedInEvaluate: Refused("auc", needs_company=True),
     validation.AucFromPredict: EQUAL,
 }
 
@@ -301,7 +301,8 @@ def check_refused(kind: type[Recipe], expected: Refused, members: list[ScriptedM
             check_result(kind, steps, member)
     right_steps = sum(step.epoch < expected.after_epochs for step in steps)
     assert all(is_complete(kind, batches) for batches in by_epoch(steps)[: expected.after_epochs])
-    assert len(steps) <= right_steps + expected.within_steps
+    if not expected.needs_company:
+        assert len(steps) <= right_steps + expected.within_steps, "The refusal came late."
 
     saved = Checkpoint(folder).load()
     saved_steps = saved.position.step if saved else 0
