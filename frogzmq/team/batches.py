@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Any, Protocol
@@ -25,8 +24,8 @@ def _check_caller(module: str) -> None:
             "wrongly on a joining member and never finish the team's loop. Remove the Team, pass an ordinary "
             "DataLoader, and use Trainer(strategy=frogzmq.integrations.lightning.TeamStrategy())."
         )
-    if module == "transformers.trainer":  # this worked in part in earlier releases, so it is not an error
-        logging.getLogger(__name__).warning(
+    if module == "transformers.trainer":
+        raise ConfigError(
             "With team.batches() as its loader, a Trainer cannot accumulate gradients, and counts steps "
             "wrongly on a joining member. Remove the Team, and call "
             "frogzmq.integrations.transformers.prepare_trainer(trainer) instead."

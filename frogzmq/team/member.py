@@ -30,7 +30,7 @@ from frogzmq.team.protocol.events import Completion, MemberInfo, Reply, Request,
 from frogzmq.team.protocol.machine import EVALUATION_ADVICE, MemberMachine, Rules
 from frogzmq.team.protocol.requirements import Requirement
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
-from frogzmq.team.protocol.samples import sample_warning
+from frogzmq.team.protocol.samples import NOT_COMPARED, are_comparable
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
 from frogzmq.team.session import is_recoverable
@@ -486,10 +486,9 @@ class TeamMember:
         setups = self._setups_of(view)
         if self._choice is not None:
             self._choice.add_members(setups.values())
-        if self._plan.is_probed and view.rank == 0:
-            for name, setup in setups.items():
-                if text := sample_warning(self._plan.setup, setup, name):
-                    self.log_once(text)
+        is_compared = all(are_comparable(self._plan.setup, setup) for setup in setups.values())
+        if self._plan.is_probed and view.rank == 0 and not is_compared:
+            self.log_once(NOT_COMPARED)
         return events.GroupFormed()
 
     def _setups_of(self, view: View) -> dict[str, Setup]:

@@ -55,7 +55,7 @@ class Setup(WireModel):
     within a tolerance.
     """
     augmented: dict[Name, list[float]] = Field(default={})
-    """Fingerprints of the random fields under a fixed seed. A difference gives only a warning."""
+    """Fingerprints of the random fields under a fixed seed. They are compared in the same way."""
     seed: U63 = 0  #: The seed of the script's random number generator. It is not compared.
     run_id: Name = ""  #: A random ID, which names the run if it begins with this setup. It is not compared.
     training_id: Name = ""  #: The launch's ID and this training run's number. Empty if unknown.
@@ -92,7 +92,9 @@ class Position(WireModel):
     record: CheckpointRecord | None = None  #: Only in a checkpoint.
     latest_setup: Setup | None = None  #: Only in a checkpoint: the setup of the script that has saved it.
     stream_digest: U63 | None = None
-    """A digest of the labels and token ids that a stream has yielded before the last range of ``pool``."""
+    """A digest of the labels and token ids that a stream has yielded before the last range of ``pool``, or of
+    the order that the script's sampler has given the epoch.
+    """
     epoch_loss: tuple[U63, float, float] | None = None
     """The epoch of the last step, the weighted sum of that epoch's losses so far, and their total weight."""
 

@@ -4,14 +4,13 @@ Such a change is harmless if all members make the same one, as with a momentum e
 depends on a member's samples, or if the script undoes it later, because other threads may copy the state
 meanwhile.
 
-A tensor's version and address show most changes at almost no cost. Those made through ``.data`` show only in
+A tensor's version shows most changes at almost no cost. Those made through ``.data`` show only in
 its values, which are summed in a member's first steps and then now and then.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from operator import attrgetter
@@ -68,7 +67,10 @@ def _numbers(values: dict[str, Tensor]) -> dict[str, float]:
 
 def sample_dependence(name: str, *, is_buffer: bool) -> str:
     """Return the refusal for a tensor that changes from a member's own samples."""
-    remedy = "Initialize such a layer before you create the Team, or update it after the optimizer's step."
+    remedy = (
+        "Run one batch through a layer that initializes itself before you create the Team. Make any other "
+        "change, such as that of max_norm, after the optimizer's step."
+    )
     if is_buffer:
         remedy = (
             "To let all members adopt one member's buffers, as DDP does, pass "
@@ -106,6 +108,13 @@ class EarlyChanges:
 
     def __init__(self, state: SharedState, broadcast_buffers: bool) -> None:
         self._state = state
+        for path, module in state.model.named_modules():
+            if (
+                isinstance(module, nn.Embedding | nn.EmbeddingBag)
+                and module.max_norm
+                and module.weight.requires_grad
+            ):
+                raise ConfigError(sample_dependence(plain_name(f"{path}.weight"), is_buffer=False))
         self.buffers = {
             plain_name(name): buffer
             for name, buffer in persistent_buffers(state.model).items()
@@ -117,7 +126,6 @@ class EarlyChanges:
         self._parameters: dict[str, Tensor] = {plain_name(key): weight for key, weight in named}
         self._names = [*self.buffers, *self._parameters]
         self._watched: list[str] = []  # in the order of ``_names``
-        self._changes: Counter[str] = Counter()  # the number of steps in which each buffer has changed
         self._moved: dict[str, float] = {}  # the sums of trained parameters that the script may move back
         self._steps = 0
         self.report: dict[str, Change] = {}
@@ -126,9 +134,11 @@ class EarlyChanges:
     def _tensor(self, name: str) -> Tensor:
         return self.buffers[name].tensor if name in self.buffers else self._parameters[name]
 
-    def _read_marks(self) -> tuple[list[int], list[int]]:
-        tensors = [*(buffer.tensor for buffer in self.buffers.values()), *self._parameters.values()]
-        return list(map(attrgetter("_version"), tensors)), list(map(Tensor.data_ptr, tensors))
+    def _read_versions(self) -> list[int]:
+        """Return a number for each of ``_names``, which changes when the tensor is modified or replaced."""
+        buffers = [buffer.tensor for buffer in self.buffers.values()]
+        versions = [hash((id(tensor), tensor._version)) for tensor in buffers]
+        return [*versions, *map(attrgetter("_version"), self._parameters.values())]
 
     def watch(self, names: Iterable[str]) -> None:
         """Compare these tensors in all later steps."""
@@ -136,7 +146,7 @@ class EarlyChanges:
             self._watched = list(filter(added.union(self._watched).__contains__, self._names))
 
     def start_step(self) -> None:
-        self._marks = self._read_marks()
+        self._versions = self._read_versions()
         self._is_full = self._steps < FULL_CHECKS or self._steps % FULL_CHECK_INTERVAL_STEPS == 0
         names = self._names if self._is_full else self._watched[:MAX_COMPARED]
         self._before = {name: _sum(self._tensor(name)) for name in names}
@@ -157,15 +167,15 @@ class EarlyChanges:
         """Undo the changes of a step that gets no result, because the script will repeat them."""
         copy_all((self._parameters[plain_name(key)].data, saved) for key, saved in self.saved.items())
 
-    def measure(self) -> bool:
-        """Fill ``report`` after the backward pass, and return whether a tensor is known to have changed."""
+    def measure(self) -> list[str]:
+        """Fill ``report`` after the backward pass, and return the tensors that are known to have changed."""
         self._steps += 1
-        marks, touched = self._read_marks(), []
-        if marks != self._marks:
-            rows = zip(self._names, zip(*marks, strict=True), zip(*self._marks, strict=True), strict=True)
+        versions, touched = self._read_versions(), []
+        if versions != self._versions:
+            rows = zip(self._names, versions, self._versions, strict=True)
             touched = [name for name, now, earlier in rows if now != earlier and name not in self._watched]
         if not (touched or self._before):
-            return False
+            return []
         before = _numbers(self._before)
         after = _numbers({name: _sum(self._tensor(name)) for name in [*before, *touched]})
         changed = [
@@ -175,25 +185,28 @@ class EarlyChanges:
         compared = list(islice(filter(after.__contains__, self._watched), MAX_COMPARED))
         for name, norm in _numbers({name: _norm(self._tensor(name)) for name in compared}).items():
             self.report[name] = Change(before.get(name), after[name], norm, self._precision(name))
-        self._changes.update(name for name in changed if name in self.buffers)
         if self._is_full or touched:
             self._moved = {name: after[name] for name in changed if self._is_trained(name)}
-        return bool(changed)
+        return changed
 
     def _precision(self, name: str) -> float:
         tensor = self._tensor(name)
         rounding = ROUNDING_STEPS * torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
         return max(rounding, DRIFT_TOLERANCE) if self._is_trained(name) else rounding
 
-    def check_alone(self) -> None:
-        """Refuse a codebook or a queue even without other members to compare with.
+    def check_alone(self, changed: list[str]) -> None:
+        """Refuse the usual cases even without other members to compare with.
 
-        Such a buffer changes in every step, and its layer has no weights of its own that it could follow.
+        A layer that initializes itself changes its weights together with a flag. A codebook or a queue has
+        no weights that its buffer could follow instead of the samples.
         """
-        for name, steps in self._changes.items():
+        moved = {self._parameters[name]: name for name in changed if self._is_trained(name)}
+        for name in filter(self.buffers.__contains__, changed):
             module, tensor = self.buffers[name].module, self._tensor(name)
-            has_weights = any(weight is not None and weight.ndim for weight in module._parameters.values())
-            if steps > 1 and tensor.is_floating_point() and tensor.numel() > 1 and not has_weights:
+            weights = [weight for weight in module.parameters(recurse=False) if weight.ndim]
+            for weight in filter(moved.__contains__, weights):
+                raise ConfigError(sample_dependence(moved[weight], is_buffer=False))
+            if tensor.is_floating_point() and tensor.numel() > 1 and not weights:
                 raise ConfigError(sample_dependence(name, is_buffer=True))
 
     def check_not_moved_back(self) -> None:

@@ -33,11 +33,18 @@ class ReportChecks:
     def agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
         """Return whether the step may count. If it may not, the members that are at fault raise an error."""
         self._changes.watch(name for report in reports for name in report.changes)
-        return (
-            (bool(self._source.length) or self._labels_agree(steps, reports))
-            and self._orders_agree(steps, reports)
-            and self._loops_agree(steps, reports)
-        )
+        if not (
+            (self._source.length or self._labels_agree(steps, reports)) and self._orders_agree(steps, reports)
+        ):
+            return False
+        position = self._member.position
+        if digests_differ(position.stream_digest, self.order_digest(position.epoch, position.pool[-1][0])):
+            self._member.report_other_stream()
+        return self._loops_agree(steps, reports)
+
+    def order_digest(self, epoch: int, end: int) -> int | None:
+        """Return a digest of a sampler's order, or of a stream's labels up to ``end``."""
+        return self._source.order_digest(epoch) or self._source.stream_digest(end)
 
     def _labels_agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
         digests = [report.stream_digest for report in reports]
@@ -50,9 +57,6 @@ class ReportChecks:
             )
         if None in digests and len(digests) > 1 and steps.view.rank == 0:
             self._member.log_once(NOT_COMPARED)
-        position = self._member.position
-        if digests_differ(position.stream_digest, self._source.stream_digest(position.pool[-1][0])):
-            self._member.report_other_stream()
         return not any(digests_differ(digests[0], digest) for digest in digests)
 
     def _orders_agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:

@@ -381,10 +381,10 @@ class GradientLoop(TrainingLoop):
         """Refuse what this member's forward and backward passes have done, before the step gets a result."""
         self._accumulator.settle()
         changes, batcher = self._replica.changes, self.plan.batcher
-        if changes.measure():
+        if changed := changes.measure():
             self._layout.check()
             if not (batcher.is_whole and batcher.micro_batch_size == batcher.batch_size):
-                changes.check_alone()
+                changes.check_alone(changed)
 
     def _prepare_for_scaler(self, result_has_gradients: bool, scale: float) -> None:
         if not result_has_gradients:
@@ -527,11 +527,9 @@ class GradientLoop(TrainingLoop):
         result = steps.conclude(exchanged)
         if any(steps.retries.retried):
             after = schedule.advance(position, steps.view.id, steps.consumed, epoch_size)
-        if not self.source.length:
-            is_known = after.epoch == position.epoch and not any(steps.retries.retried)
-            after = after.model_copy(
-                update={"stream_digest": exchanged.reports[0].stream_digest if is_known else None}
-            )
+        is_known = after.epoch == position.epoch and not any(steps.retries.retried)
+        digest = self._checks.order_digest(position.epoch, max(ends)) if is_known else None
+        after = after.model_copy(update={"stream_digest": digest})
         if result["loss"] is not None:
             is_given = any(Weighting.GIVEN in report.weightings for report in exchanged.reports)
             weight = exchanged.weight if is_given else sum(map(count, result["counted"].values()))

@@ -42,7 +42,10 @@ from frogzmq.team.protocol.timeouts import Timeouts
 STARTUP_NOTICE_S = 4.0
 FIRST_NOTICE_S = 12.0
 NOTICE_INTERVAL_S = 60.0
-EVALUATION_ADVICE = "Call team.evaluate() at the same steps on all members, not only on the leader."
+EVALUATION_ADVICE = (
+    "Call team.evaluate() at the same steps on all members, not only on the leader. The same holds for "
+    "team.predict() and best.update()."
+)
 
 Action = events.Task | events.Reply
 

@@ -44,14 +44,5 @@ def digests_differ(ours: int | None, theirs: int | None) -> bool:
     return ours is not None and theirs is not None and ours != theirs
 
 
-def sample_warning(ours: Setup, theirs: Setup, member: str) -> str:
-    """Return a warning if a ``member`` that was admitted may have other data, or else an empty string."""
-    if name := first_difference(ours.augmented, theirs.augmented):
-        return (
-            f"Warning: {member} probably has other data, because {name} differs even with the same seed for "
-            f"the augmentation. Held-out samples may then be trained on. {LIKELY_CAUSES} Ignore this if the "
-            "machines only augment differently, as with other versions of a library."
-        )
-    if ours.probe.keys() & theirs.probe.keys() or ours.augmented.keys() & theirs.augmented.keys():
-        return ""
-    return NOT_COMPARED
+def are_comparable(ours: Setup, theirs: Setup) -> bool:
+    return bool(ours.probe.keys() & theirs.probe.keys() or ours.augmented.keys() & theirs.augmented.keys())

@@ -20,7 +20,7 @@ from frogzmq.base.text import list_some
 from frogzmq.fabric.wire.limits import NAME_CHARS, TEAM_SETUP_BYTES, clip
 from frogzmq.fabric.wire.messages.heartbeats import Experiment
 from frogzmq.fabric.wire.team import Setup
-from frogzmq.team.protocol.samples import first_difference
+from frogzmq.team.protocol.samples import first_difference, have_same_samples
 from frogzmq.team.schedule import name_of
 
 SCALE_TOLERANCE = 1e-4  # relative; the order of a sum depends on the processor and the number of threads
@@ -210,6 +210,12 @@ def differences(ours: Setup, theirs: Setup, ignored: Sequence[str] = ()) -> list
     ]
     if name := first_difference(ours.probe, theirs.probe):
         found.append(f"the data differs in {name}")
+    elif name := first_difference(ours.augmented, theirs.augmented):
+        found.append(
+            f"the data differs in {name}, even with the same seed for the augmentation (if the machines only "
+            "augment differently, install the same library versions, or augment with the dataset's own "
+            "generator)"
+        )
     return found
 
 
@@ -292,8 +298,8 @@ class SetupRegistry:
         """
         found = self._compare(ours.setup, theirs.setup, ())
         if found:
-            sample = first_difference(self._setups[ours.setup].probe, self._setups[theirs.setup].probe)
-            return Conflict(found, other_run=False, other_samples=bool(sample))
+            is_same = have_same_samples(self._setups[ours.setup], self._setups[theirs.setup])
+            return Conflict(found, other_run=False, other_samples=not is_same)
         our_code, their_code = self._setups[ours.setup].code, self._setups[theirs.setup].code
         if files := [name for name, digest in our_code.items() if their_code.get(name, digest) != digest]:
             return Conflict([f"{name} differs" for name in files], other_run=False)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
-from itertools import chain
-from operator import methodcaller
 from typing import NamedTuple
 
 from torch import Size, Tensor, nn
@@ -51,16 +50,24 @@ class Layout:
         """List what ``_fingerprint`` reads, because walking the model in every step would be too slow."""
         self._modules = list(self._model.modules())
         self._parameters = list(self._model.parameters())
-        self._tables = [table for module in self._modules for table in (module._modules, module._parameters)]
-        self._filled_tables = [table for table in self._tables if table]
+        tables = [
+            table
+            for module in self._modules
+            for table in (module._modules, module._parameters, module._buffers)
+        ]
+        self._empty_tables = [table for table in tables if not table]
+        self._filled_tables = [
+            table for module in self._modules for table in (module._modules, module._parameters) if table
+        ]
+        self._with_buffers = [module for module in self._modules if module._buffers]
         self._known = self._fingerprint()
 
     def _fingerprint(self) -> tuple[object, ...]:
         return (
-            sum(map(len, self._tables)),
-            list(map(id, chain.from_iterable(map(methodcaller("values"), self._filled_tables)))),
+            any(self._empty_tables),
+            list(map(id, gc.get_referents(*self._filled_tables))),  # the fastest way to their values
             list(map(Tensor.numel, self._parameters)),
-            [(key, t.shape) for module in self._modules if module._buffers for key, t in _buffers_of(module)],
+            [(key, tensor.shape) for module in self._with_buffers for key, tensor in _buffers_of(module)],
         )
 
     def _describe(self) -> dict[str, tuple[int, Size | None]]:

@@ -145,19 +145,13 @@ def check_streamed(model: nn.Module, verify_frozen: bool) -> None:
             )
 
 
-def warn_about_unsaved_parameters(model: nn.Module) -> None:
-    """Warn about trainable parameters that the model's state dict seems to lack."""
+def unsaved_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the trainable parameters that the model's state dict seems to lack."""
     state = model.state_dict()
     names = set(map(plain_name, state))
     addresses = {tensor.data_ptr() for tensor in state.values() if type(tensor) is torch.Tensor}
-    unsaved = [
-        name
+    return {
+        plain_name(name): weight
         for name, weight in model.named_parameters()
         if weight.requires_grad and plain_name(name) not in names and weight.data_ptr() not in addresses
-    ]
-    if unsaved:
-        logger.warning(
-            "The trainable parameter %s is not in model.state_dict(). Unless it is saved in another form, "
-            "joining members and resumed runs will not get its trained values. Add it to the state dict.",
-            list_some(unsaved, 1),
-        )
+    }

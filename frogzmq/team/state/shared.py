@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
+from frogzmq.backend.tensors.packing import copy_all
 from frogzmq.base.advice import option
 from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
@@ -29,7 +30,7 @@ from frogzmq.team.state.preflight import (
     check_streamed,
     reject_offloaded,
     schedulers_left_out,
-    warn_about_unsaved_parameters,
+    unsaved_parameters,
 )
 
 logger = logging.getLogger(__name__)
@@ -76,7 +77,7 @@ class SharedState:
             )
         check_streamed(self.model, verify_frozen)
         self.base = FrozenBase(self.model, verify_frozen)
-        warn_about_unsaved_parameters(self.model)
+        self._unsaved = unsaved_parameters(self.model)
         for key, part in self.parts.items():
             name = part_label(key, {key: settings.class_name(part)})
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
@@ -195,6 +196,10 @@ class SharedState:
         state[METADATA_KEY] = {"parameter_groups": groups, "settings": dict(self._fields_in_effect)}
         if sources:
             state[METADATA_KEY]["lr_lambdas"] = sources
+        if self._unsaved:
+            state[METADATA_KEY]["parameters"] = {
+                name: weight.detach() for name, weight in self._unsaved.items()
+            }
         return self.base.omit(state)
 
     def expected_bytes(self) -> int:
@@ -274,6 +279,8 @@ class SharedState:
                         load_model_state(part, model_state, omitted | (equal & self.base.quantized))
                     else:
                         part.load_state_dict(with_own_devices(state[name], part))
+        unsaved = state.get(METADATA_KEY, {}).get("parameters", {})
+        copy_all((weight, unsaved[name]) for name, weight in self._unsaved.items() if name in unsaved)
         for text in warnings:
             logger.warning("%s", text)
         self.model.zero_grad()
