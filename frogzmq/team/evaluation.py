@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from frogzmq.backend.buffers import dtype_name
-from frogzmq.backend.tensors.conversion import as_bytes, host_copy
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.errors import ConfigError, FrogError, Mismatch
+from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.limits import JSON_BYTES
 from frogzmq.fabric.wire.team import EvaluationReport, MetricTotals
@@ -32,14 +29,9 @@ logger = logging.getLogger(__name__)
 MAX_RESULT_BYTES = JSON_BYTES // 4  # of an undivided evaluation, whose JSON is escaped once more
 UNNAMED = ""  # the name of the metric if the user's function returns a single number
 _RESERVED_OPTIONS = ("batch_sampler", "sampler", "shuffle", "drop_last", "in_order")
-# The relative and absolute differences between members' scores that their hardware may explain. The second
-# pair applies after a divided evaluation, whose function may have collected only this member's predictions.
-SCORE_TOLERANCE = (0.05, 0.01)
-STRICT_SCORE_TOLERANCE = (0.02, 0.002)
-_BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
+BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 
 Notify = Callable[[events.Event], None]
-Columns = dict[Any, Tensor]  # predictions by their key in a dict, by their index in a tuple, or as UNNAMED
 
 
 class Part(NamedTuple):
@@ -134,7 +126,7 @@ class Evaluation:
     def _meet(self, group: GroupHandle) -> ReportGatherer:
         if group.size > 1:
             # No step begins with a barrier, so a member that trains instead of evaluating causes a Mismatch.
-            group.post(_BARRIER, None, []).wait()
+            group.post(BARRIER, None, []).wait()
         return ReportGatherer(group)
 
     def _gather(self, gatherer: ReportGatherer, speed: float) -> list[EvaluationReport]:
@@ -177,101 +169,6 @@ class Evaluation:
         return reduce_totals(part.summary for part in parts)
 
 
-class Prediction(Evaluation):
-    """One call of ``Team.predict``. The reports describe the predictions, which are then broadcast."""
-
-    call = "team.predict()"
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._columns: dict[tuple[tuple[int, int], ...], Columns] = {}  # by the spans of this member's parts
-
-    @staticmethod
-    def decode(result: Columns) -> Any:
-        """Return the predictions as the function did. They are copies, because others may fetch a result."""
-        columns = {key: column.clone() for key, column in result.items()}
-        if columns.keys() == {UNNAMED}:
-            return columns[UNNAMED]
-        return tuple(columns.values()) if 0 in columns else columns
-
-    def _summarize(self, spans: Spans, notify: Notify) -> str:
-        columns = _concatenate([_columns_of(*output) for output in self._outputs(spans, notify)])
-        self._columns[tuple(spans)] = columns
-        return json.dumps([(key, dtype_name(column), column.shape) for key, column in columns.items()])
-
-    def _combine(self, parts: list[Part], group: GroupHandle | None) -> Columns:
-        pieces: dict[int, Columns] = {}  # by the index of their first sample
-        for part in parts:
-            columns = self._columns[tuple(part.spans)] if group is None else self._broadcast(part, group)
-            row = 0
-            for start, end in part.spans:
-                pieces[start] = {key: column[row : row + end - start] for key, column in columns.items()}
-                row += end - start
-        return _concatenate([pieces[start] for start in sorted(pieces)])
-
-    def _broadcast(self, part: Part, group: GroupHandle) -> Columns:
-        is_own = part.rank == group.rank
-        columns = self._columns[tuple(part.spans)] if is_own else {}
-        for key, dtype, shape in json.loads(part.summary):
-            if not is_own:
-                columns[key] = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
-            data = as_bytes(columns[key])
-            descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", data.shape, root=part.rank)
-            group.post(descriptor, data if is_own else None, [] if is_own else [data]).wait()
-        return columns
-
-
-class ScoreComparison(Evaluation):
-    """One call of ``BestWeights.update``. Its result is the leader's metrics.
-
-    A score that comes from a member's own samples is wrong on the leader too, so a gross difference ends all
-    members. Only if two members that have agreed before agree again does it end just the newcomers.
-
-    Attributes:
-        has_agreed: Whether this member's score has ever been confirmed by another member's.
-    """
-
-    call = "best.update()"
-
-    def __init__(self, metrics: dict[str, float], name: str, *, is_strict: bool, has_agreed: bool) -> None:
-        super().__init__([], range(1), lambda _: None, 1, {})
-        self._metrics = metrics
-        self._name = name
-        self._tolerance = STRICT_SCORE_TOLERANCE if is_strict else SCORE_TOLERANCE
-        self.has_agreed = has_agreed
-
-    def run_alone(self) -> dict[str, Any]:
-        return self._metrics
-
-    def run_shared(self, group: GroupHandle, speed: float, notify: Notify) -> dict[str, Any]:
-        self._parts = [([], json.dumps([self._metrics, self.has_agreed]))]
-        reports = self._gather(self._meet(group), speed)
-        metrics, have_agreed = zip(*(json.loads(str(report.parts[0][1])) for report in reports), strict=True)
-        scores = [values.get(self._name, math.nan) for values in metrics]
-        differing = [rank for rank, score in enumerate(scores) if not self._is_close(score, scores[0])]
-        if differing:
-            # A member that had missed the reports would repeat the call alone, and keep its score.
-            with suppress(FrogError):
-                group.post(_BARRIER, None, []).wait()
-            is_confirmed = sum(have_agreed) > 1 and not any(have_agreed[rank] for rank in differing)
-            if group.rank in differing or not is_confirmed:
-                other = scores[group.rank if group.rank in differing else differing[0]]
-                raise ConfigError(
-                    f"BestWeights: update() got {self._name}={scores[0]:.6g} on the leader, but {other:.6g} "
-                    "on another member. The score must come from the same samples on all members. A member "
-                    "sees only its share of a batch or of an evaluation. For a mean, pass the result of "
-                    "team.evaluate(). For any other score, compute it from the result of team.predict()."
-                )
-        self.has_agreed |= len(scores) - len(differing) > 1
-        return dict(metrics[0])
-
-    def _is_close(self, first: float, second: float) -> bool:
-        if not (math.isfinite(first) or math.isfinite(second)):
-            return True
-        relative, absolute = self._tolerance
-        return math.isclose(first, second, rel_tol=relative, abs_tol=absolute)
-
-
 class UndividedEvaluation(Evaluation):
     """An evaluation that only the fastest member runs, so that its metrics may be lists or any other JSON."""
 
@@ -307,36 +204,6 @@ def _as_json(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_as_json(item) for item in value]
     return value if isinstance(value, int | float | None) else str(value)
-
-
-def _columns_of(returned: Any, samples: int) -> Columns:
-    if isinstance(returned, Mapping):
-        columns: Columns = {str(key): value for key, value in returned.items()}
-    else:
-        columns = dict(enumerate(returned)) if isinstance(returned, tuple | list) else {UNNAMED: returned}
-    for value in columns.values():
-        if not isinstance(value, Tensor) or value.shape[:1] != (samples,):
-            found = (
-                f"the shape {list(value.shape)}" if torch.is_tensor(value) else f"a {type(value).__name__}"
-            )
-            raise ConfigError(
-                "team.predict(): The function must return a tensor, or a tuple or dict of tensors, with one "
-                f"row for each sample. For a batch of {samples}, it returned {found}."
-            )
-    return {key: host_copy(value) for key, value in columns.items()}
-
-
-def _concatenate(pieces: list[Columns]) -> Columns:
-    """Join the rows of ``pieces``. Their dtypes may differ, because members may differ in autocast."""
-    shapes = [{key: list(column.shape[1:]) for key, column in piece.items()} for piece in pieces]
-    for other in shapes:
-        if other != shapes[0]:
-            first, second = (shape.get(UNNAMED, shape) for shape in (shapes[0], other))
-            raise ConfigError(
-                f"team.predict(): The function returned rows of the shape {first} for one batch, but "
-                f"{second} for another. Pad them to a fixed shape."
-            )
-    return {key: torch.cat([piece[key] for piece in pieces]) for key in pieces[0]}
 
 
 def _totals_of(returned: Any, samples: int) -> MetricTotals:

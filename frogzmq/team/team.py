@@ -31,13 +31,14 @@ from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.sources import make_source
 from frogzmq.team.diloco.loop import DiLoCoLoop
 from frogzmq.team.division import BatchSizes, Division, as_division, check_integer
-from frogzmq.team.evaluation import UNNAMED, Evaluation, Prediction, UndividedEvaluation, modules_of
+from frogzmq.team.evaluation import UNNAMED, Evaluation, UndividedEvaluation, modules_of
 from frogzmq.team.gradients.loop import GradientLoop
 from frogzmq.team.launch.machines import Launch
 from frogzmq.team.launch.names import team_name
 from frogzmq.team.loop import NOT_JOINED, LoopPlan, TrainingLoop
 from frogzmq.team.member import MemberOptions
 from frogzmq.team.metrics import as_weight
+from frogzmq.team.predictions import Prediction
 from frogzmq.team.protocol.encodings import BFLOAT16_BITS
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.setup.fields import config_settings, portable_settings

@@ -97,3 +97,17 @@ def test_best_weights_without_a_description_are_refused_with_the_remedy(tmp_path
     assert tensors is None
     assert "Pass --last" in output
     assert export(tmp_path, "--last")[0] == last
+
+
+def test_a_frozen_parameter_that_changed_after_the_best_step_is_refused_by_name(tmp_path):
+    model = nn.Linear(1, 1)
+    model.bias.requires_grad_(False)
+    best = frogzmq.BestWeights(model)
+    _team = frogzmq.Team(model, torch.optim.SGD(model.parameters()), best)
+    best.update(1.0)
+    model.bias += 1
+    state = {"model": model.state_dict(), "best": best.state_dict()}
+    frogzmq.Checkpoint(tmp_path).save(Content.copy_of(Position(step=7), state))
+    tensors, output = export(tmp_path)
+    assert tensors is None
+    assert "omit the frozen bias" in output

@@ -14,7 +14,6 @@ from torch import nn
 import frogzmq
 from frogzmq.diloco import DiLoCo
 from frogzmq.fabric.client.progress import progress
-from frogzmq.team.state import best as best_module
 from frogzmq.team.state.content import describe
 
 DATA = torch.ones(14, 1)  # an epoch has three steps of four samples, and one of two
@@ -156,7 +155,7 @@ def distill(first_change, checkpoint=None, initial=0.0):
         optimizer.step()
         optimizer.zero_grad()
         if team.step >= first_change:
-            model.teacher.weight.data[1] += 1  # a sample of the values would miss this one
+            model.teacher.weight[1] += 1  # a sample of the values would miss this one
         best.update(abs(team.step - 5))
     state = best.state_dict()
     best.restore()
@@ -165,7 +164,7 @@ def distill(first_change, checkpoint=None, initial=0.0):
 
 
 @pytest.mark.parametrize("event", ["join", "resume"])
-@pytest.mark.parametrize(("first_change", "teacher"), [(0, 6), (7, 0), (13, 0)])
+@pytest.mark.parametrize(("first_change", "teacher"), [(0, 6), (4, 2)])
 def test_a_frozen_teacher_is_restored_and_the_base_is_omitted(
     scripted, tmp_path, event, first_change, teacher
 ):
@@ -182,18 +181,22 @@ def test_a_frozen_teacher_is_restored_and_the_base_is_omitted(
     assert late.value[:2] == ([6, teacher, 0], ["student.weight", "teacher.weight"])
 
 
-def test_a_large_base_is_only_sampled_and_a_late_change_of_it_is_refused(monkeypatch):
-    monkeypatch.setattr(best_module, "SPARE_VALUES", 0)
-    sizes = []
-    digest = best_module.tensor_digest
-    monkeypatch.setattr(best_module, "tensor_digest", lambda each: sizes.append(each.numel()) or digest(each))
+@pytest.mark.parametrize("first_change", [7, 13])
+def test_a_teacher_that_first_changes_after_the_best_step_is_refused_on_all_members(scripted, first_change):
+    scripted.start(partial(distill, first_change))
+    scripted.run_to(9)
+    scripted.join(partial(distill, first_change, initial=7.0))
+    scripted.finish()
+    assert all("omit the frozen parameter teacher.weight" in member.error for member in scripted.all)
+
+
+def test_a_late_change_is_refused_only_until_the_next_best_score():
     model = nn.Sequential(nn.Linear(99, 99).requires_grad_(False), nn.Linear(1, 1))
     best, optimizer, _team = attached(model)
     optimizer.step()
     best.update(2.0)
-    assert max(sizes) <= 64
-    model[0].weight.data += 1
-    with pytest.raises(frogzmq.ConfigError, match=r"frozen parameter 0\.weight began to change"):
+    model[0].weight.data[0, 1] += 1  # neither the version nor a sample of the values shows this
+    with pytest.raises(frogzmq.ConfigError, match=r"frozen parameter 0\.weight, which has changed"):
         best.restore()
     best.update(1.0)
     expected = model[0].weight.clone()
@@ -203,8 +206,7 @@ def test_a_large_base_is_only_sampled_and_a_late_change_of_it_is_refused(monkeyp
     assert torch.equal(model[0].weight.float(), expected)
 
 
-def test_a_layer_that_a_second_optimizer_unfreezes_is_restored(monkeypatch):
-    monkeypatch.setattr(best_module, "SPARE_VALUES", 0)
+def test_a_layer_that_a_second_optimizer_unfreezes_is_restored():
     model = nn.Sequential(nn.Linear(9, 9).requires_grad_(False), nn.Linear(9, 1))
     optimizers = [torch.optim.SGD(layer.parameters(), lr=1.0) for layer in reversed(model)]
     best = frogzmq.BestWeights(model)
@@ -239,14 +241,16 @@ def test_an_extra_state_is_restored_even_by_a_compiled_copy():
 
 
 def test_a_state_without_a_description_still_loads():
-    model = nn.Sequential(nn.Linear(1, 1).requires_grad_(False), nn.Linear(1, 1, bias=False))
+    model = nn.Sequential(*(nn.Linear(1, 1, bias=False) for _ in range(3)))
+    model[0].requires_grad_(False)
+    model[2].weight = model[1].weight
     best, optimizer, _team = attached(model)
     weights = {"1.weight": torch.full((1, 1), 3.0)}
     best.load_state_dict({"weights": weights, "metrics": {"val_loss": 1}, "step": 4, "evaluations_since": 0})
     optimizer.step()
     best.restore()
     assert model[1].weight.item() == 3
-    assert best.state_dict()["weights"].keys() == weights.keys()
+    assert best.state_dict()["weights"].keys() == {"1.weight", "2.weight"}
 
 
 # ------------------------------------------------------------------------------ scores
@@ -304,13 +308,17 @@ def test_a_grossly_different_score_ends_all_members_before_it_is_stored(scripted
         assert not member.notes
 
 
-def test_a_joining_member_ends_alone_if_two_others_confirm_the_score(scripted):
-    team = scripted.start(*[partial(score_with, lambda step: -step)] * 2)
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_a_joining_member_ends_alone_unless_an_evaluation_was_divided(scripted, evaluates):
+    (leader,) = scripted.start(partial(score_with, lambda step: -step, evaluates=evaluates))
     scripted.run_to(2)
-    late = scripted.join(partial(score_with, lambda _: 99))
+    late = scripted.join(partial(score_with, lambda _: 99, evaluates=evaluates))
     scripted.finish()
     assert "but 99 on another member" in late.error
-    assert [member.value for member in team] == [(8, 0)] * 2
+    if evaluates:
+        assert "but 99 on another member" in leader.error
+    else:
+        assert leader.value == (8, 0)
 
 
 @pytest.mark.parametrize("every", [1, 5])

@@ -92,7 +92,7 @@ def test_a_member_may_skip_the_step_before_an_evaluation(scripted, skips):
 def train_with_plateau(joins):
     learner = Learner()
     plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(learner.optimizer, patience=0, threshold=0.1)
-    team = frogzmq.Team(learner.model, learner.optimizer, plateau)
+    team = frogzmq.Team(learner.model, learner.optimizer, plateau, learner.scheduler)
     if joins:
         learner.optimizer.register_load_state_dict_post_hook(lambda _: hold())
     for batch in team.batches(ROWS, BATCH, 100):
@@ -124,7 +124,7 @@ def test_a_replaying_member_gets_the_values_that_drive_a_scheduler_and_early_sto
 
 def note_the_leader_of_the_last_step():
     learner = Learner()
-    team = frogzmq.Team(learner.model, learner.optimizer)
+    team = frogzmq.Team(learner.model, learner.optimizer, learner.scheduler)
     for batch in team.batches(ROWS, BATCH, steps=3):
         if team.step == 2 and team.is_leader:
             current_member().lose_next_result()
@@ -252,8 +252,8 @@ def test_predictions_have_the_form_that_the_function_returns(function):
     ("function", "message"),
     [
         (lambda x: x.sum(), r"For a batch of 3, it returned the shape \[\]"),
-        (lambda x: {"label": x.tolist()}, "it returned a list"),
-        (lambda x: x.expand(len(x), -1), r"rows of the shape \[3\] for one batch, but \[1\] for another"),
+        (lambda x: {"label": x.tolist()}, "it returned list"),
+        (lambda x: x.expand(len(x), -1), "rows differ in shape between batches"),
     ],
 )
 def test_predictions_without_one_equal_row_per_sample_are_refused(function, message):

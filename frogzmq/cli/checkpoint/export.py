@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from frogzmq.base.digests import digest_chunk
@@ -35,25 +35,9 @@ def _plain_tensors(state: StateManifest, *keys: str) -> dict[str, TensorEntry]:
     return {name.replace("_orig_mod.", ""): entry for name, entry in named.items()}
 
 
-@dataclass(frozen=True)
-class _BestCopy:
-    """The best weights in a checkpoint, as ``WeightCopy.state`` describes them.
-
-    Attributes:
-        part: The key of the team's module that they belong to.
-        names: The names of ``tensors``, by their keys in that module's state dict.
-        lost: The tensors that may have changed since, but are not among the ``tensors``.
-    """
-
-    tensors: dict[str, TensorEntry]
-    step: int
-    part: str
-    names: dict[str, str]
-    lost: list[str]
-
-
-def _best_copies(state: StateManifest) -> list[_BestCopy]:
-    copies = []
+def _find_best(state: StateManifest) -> tuple[str, dict[str, TensorEntry], int] | None:
+    """Return the key of a module with best weights, preferably the model, those weights, and their step."""
+    found = []
     for key, tree in states.children(state.tree).items():
         fields = states.children(tree)
         if "evaluations_since" in fields:  # BestWeights
@@ -62,23 +46,20 @@ def _best_copies(state: StateManifest) -> list[_BestCopy]:
             tensors = _plain_tensors(state, key, "best_weights")
             step = states.subtree(tree, "state", "best_global_step")
         if tensors and isinstance(step, int):
-            description = states.children(fields.get("weights_description"))
-            names = states.children(description.get("names"))
-            lost = [*states.children(description.get("lost")).values()]
-            lost += states.named_tensors(state, key, "weights_description", "extra_states")
-            copies.append(_BestCopy(tensors, step, description.get("part", "model"), names, lost))
-    return copies
+            description = states.children(fields.get("weights_description"))  # see WeightCopy.describe
+            refusal = f"Cannot export the best weights, from step {step}"
+            remedy = "Pass --last to export the last weights."
+            if not description:
+                raise ConfigError(f"{refusal}, because an earlier release saved them. {remedy}")
+            for name in states.children(description.get("lost")).values():
+                raise ConfigError(f"{refusal}: they omit the frozen {name}, which changed later. {remedy}")
+            found.append((description["part"], tensors, step))
+    return min(found, key=lambda best: best[0] != "model", default=None)
 
 
 @dataclass(frozen=True)
 class _Weights:
-    """The model in a checkpoint.
-
-    Attributes:
-        omitted: The names of the frozen tensors that were not saved.
-        step: The number of steps that the tensors were trained for.
-        note: What to tell the user about which weights these are.
-    """
+    """The model in a checkpoint. ``omitted`` are the names of the frozen tensors that were not saved."""
 
     state: StateManifest
     tensors: dict[str, TensorEntry]
@@ -97,28 +78,13 @@ class _Weights:
                 "Checkpoint.reader() instead."
             )
         omitted = states.children(states.subtree(state.tree, METADATA_KEY, OMITTED_KEY))
-        weights = cls(state, _plain_tensors(state, *keys), list(omitted), state.position.step)
-        copies = [] if last else _best_copies(state)
-        return weights._restore(min(copies, key=lambda copy: copy.part != "model")) if copies else weights
-
-    def _restore(self, best: _BestCopy) -> _Weights:
-        """Return the state dict that the part of ``best`` would have after ``BestWeights.restore()``."""
-        if best.lost or best.tensors.keys() - best.names.values():
-            raise ConfigError(
-                f"The run has kept the best weights, from step {best.step}, but they cannot be exported: "
-                "its checkpoint is from an earlier release, or does not describe all of them. Pass --last to "
-                "export the last weights. For the best, resume the run, and save the model in the script."
-            )
-        tensors = {name: best.tensors[source] for name, source in best.names.items()}
-        of_model = best.part == "model"
-        subject = "the best weights" if of_model else f"the best weights of the team's {best.part!r}"
-        return replace(
-            self,
-            tensors=(self.tensors if of_model else _plain_tensors(self.state, best.part)) | tensors,
-            omitted=[name for name in self.omitted if of_model and name not in tensors],
-            step=best.step,
-            note=f"These are {subject}. For the model's last ones, from step {self.step}, pass --last.",
-        )
+        best = None if last else _find_best(state)
+        if best is None:
+            return cls(state, _plain_tensors(state, *keys), list(omitted), state.position.step)
+        part, tensors, step = best
+        lacking = [name for name in omitted if part == "model" and name not in tensors]
+        note = f"These are the best weights of the team's {part!r}. For the model's last ones, pass --last."
+        return cls(state, _plain_tensors(state, part) | tensors, lacking, step, note)
 
     def write(self, path: Path, read_chunk: states.ReadChunk) -> None:
         metadata = {"step": str(self.step), "run_id": self.state.position.run_id}

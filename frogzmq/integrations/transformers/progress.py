@@ -11,7 +11,7 @@ from transformers.trainer_callback import ExportableState
 
 from frogzmq.integrations.names import TIMING_SUFFIXES
 from frogzmq.integrations.transformers.modules import OtherModules
-from frogzmq.team.state.best import WeightCopy
+from frogzmq.team.state.weight_copy import WeightCopy
 
 _STATE_FIELDS = (
     "epoch",
@@ -74,7 +74,6 @@ class TrainerProgress:
         ]
         # The history grows without bound, so it is a tensor, which is sent in chunks.
         encoded = json.dumps(history, sort_keys=True, default=str).encode()
-        best_weights, description = self.best_weights.state()
         return {
             "state": {name: getattr(state, name) for name in _STATE_FIELDS},
             "log_history": torch.frombuffer(bytearray(encoded), dtype=torch.uint8),
@@ -82,8 +81,8 @@ class TrainerProgress:
             "callbacks": {
                 name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()
             },
-            "best_weights": best_weights,
-            "weights_description": description,
+            "best_weights": self.best_weights.tensors,
+            "weights_description": self.best_weights.describe(),
             "modules": self.modules.state_dict(),
         }
 
@@ -96,7 +95,7 @@ class TrainerProgress:
         for name, callback in self._callbacks().items():
             for attribute, value in saved["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
-        self.best_weights.load(saved["best_weights"], saved.get("weights_description", {}))
+        self.best_weights.load(saved["best_weights"], saved.get("weights_description"))
         self.modules.load_state_dict(saved.get("modules", {}))
 
     def _callbacks(self) -> dict[str, Any]:
