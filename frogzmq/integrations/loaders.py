@@ -12,11 +12,19 @@ from typing import Any
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler, default_collate
 
 from frogzmq.errors import ConfigError
+from frogzmq.team.data.orders import is_stateless
 from frogzmq.team.division import Division
 
 logger = logging.getLogger(__name__)
 
-_WORKER_OPTIONS = ("num_workers", "prefetch_factor", "timeout", "worker_init_fn", "multiprocessing_context")
+_WORKER_OPTIONS = (
+    "num_workers",
+    "prefetch_factor",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "persistent_workers",
+)
 
 
 @dataclass(frozen=True)
@@ -50,6 +58,7 @@ class FirstItems(IterableDataset[Any]):
         self.generator = getattr(source, "generator", None)
         self.sampler = getattr(source, "sampler", None)
         self.num_replicas = getattr(source, "num_replicas", None)
+        self.wraps_stateless_sampler = is_stateless(source)
 
     def __len__(self) -> int:
         return self._length

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import random
 from contextlib import closing
 from functools import partial
+from itertools import count, islice
 
 import numpy as np
 import pytest
@@ -14,7 +14,6 @@ import torch
 from support.team.loops import BATCH, ROWS, SAMPLES, STEPS_PER_EPOCH, Trainer, steps_of
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 
-from frogzmq import ConfigError
 from frogzmq.integrations.loaders import FirstItems
 from frogzmq.team.data import orders
 from frogzmq.team.data.base import BatchRequest
@@ -72,11 +71,13 @@ class Rotating(Sized):
 
 
 class Cycling(Sized):
+    """Cannot be copied."""
+
     def __init__(self):
-        self.indices = itertools.cycle(range(SAMPLES - 5))
+        self.indices = (number % (SAMPLES - 5) for number in count())
 
     def __iter__(self):
-        return itertools.islice(self.indices, SAMPLES)
+        return islice(self.indices, SAMPLES)
 
 
 SAMPLERS = {
@@ -88,7 +89,7 @@ SAMPLERS = {
     "set_epoch": Rotating,
     "iterator": Cycling,
 }
-REWINDABLE = [name for name in SAMPLERS if name != "iterator"]
+COPYABLE = [name for name in SAMPLERS if name != "iterator"]
 OPTIONS = {
     "sampler": lambda sampler: {"sampler": sampler},
     "batch sampler": lambda sampler: {"batch_sampler": BatchSampler(sampler, BATCH, False)},
@@ -111,60 +112,78 @@ def small_cache(monkeypatch):
     monkeypatch.setattr(orders, "_CACHED_INDICES", 0)
 
 
-@pytest.mark.parametrize("options", ["sampler", "batch sampler"])
-@pytest.mark.parametrize("name", REWINDABLE)
-def test_epochs_in_any_sequence_equal_a_stock_loaders(small_cache, name, options):
+def started(options, order_seed=1):
+    """Return a source after the calls that precede a loop's first step."""
+    source = make_source(ROWS, 0, False, options)
+    source.batch_ends(0)
+    if order_seed:
+        source.add_to_seed(order_seed)
+    return source
+
+
+@pytest.mark.parametrize("order_seed", [0, 1])
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("name", COPYABLE)
+def test_a_late_start_and_a_short_rollback_equal_a_stock_loader(small_cache, name, options, order_seed):
     expected = stock_orders(SAMPLERS[name]())
-    source = make_source(ROWS, 0, False, OPTIONS[options](SAMPLERS[name]()))
-    source.add_to_seed(1)
-    source.add_to_seed(2)
-    for epoch in [4, 0, 5, 6, 1, 7, 2, 3, 0, 7]:
+    source = started(OPTIONS[options](SAMPLERS[name]()), order_seed)
+    for epoch in [4, 0, 3, 5, 4, 7, 0, 6]:
         assert source.indices(epoch, EVERYTHING) == expected[epoch]
         assert len(source._order._cache) <= 3
 
 
-def test_a_sampler_is_found_inside_the_wrappers_of_an_integration():
-    source = make_source(ROWS, 0, False, OPTIONS["cut"](Counting()))
-    source.add_to_seed(1)
-    assert source.indices(3, EVERYTHING) == stock_orders(Counting())[3]
+@pytest.mark.parametrize("order_seed", [0, 1])
+@pytest.mark.parametrize("options", OPTIONS)
+def test_the_scripts_sampler_is_drawn_once_in_each_epoch(options, order_seed):
+    sampler = Counting()
+    source = started(OPTIONS[options](sampler), order_seed)
+    for epoch in range(3):
+        assert getattr(sampler, "passes", 0) == epoch
+        source.indices(epoch, EVERYTHING)
 
 
-@pytest.mark.parametrize("is_closed", [True, False])
-@pytest.mark.parametrize("name", REWINDABLE)
-def test_a_second_loop_gets_the_same_orders(name, is_closed):
-    sampler = SAMPLERS[name]()
-    first = make_source(ROWS, 0, False, {"sampler": sampler})
-    expected = first.indices(3, EVERYTHING)
-    if is_closed:
-        first.close()
-    second = make_source(ROWS, 0, False, {"sampler": sampler})
-    first.close()
-    assert second.indices(3, EVERYTHING) == expected
+@pytest.mark.parametrize(
+    ("options", "order_seed", "extra_draws"),
+    [("sampler", 0, 0), ("sampler", 1, 0), ("batch sampler", 0, 0), ("batch sampler", 1, 1)],
+)
+def test_a_sampler_that_cannot_be_copied_is_the_same_on_a_late_member(options, order_seed, extra_draws):
+    early, late = (started(OPTIONS[options](Cycling()), order_seed) for _ in range(2))
+    expected = stock_orders(Cycling())[extra_draws:][:4]
+    assert [early.indices(epoch, EVERYTHING) for epoch in range(4)] == expected
+    assert late.indices(3, EVERYTHING) == expected[3]
 
 
-def test_going_back_keeps_what_the_script_has_assigned():
-    sampler = InPlace(random.Random(5))
-    sampler.difficulty = 1
-    source = make_source(ROWS, 0, False, {"sampler": sampler})
-    sampler.difficulty = 2
-    source.add_to_seed(1)
-    assert (sampler.difficulty, sampler.parts) == (2, {"all": list(range(SAMPLES))})
+def test_a_copy_shares_the_dataset_and_the_global_generators():
+    sampler = InPlace(random)
+    sampler.dataset, sampler.shuffle, sampler.generator = ROWS, random.shuffle, torch.default_generator
+    copied = orders.copy_sampler(sampler, ROWS)
+    assert vars(copied) == vars(sampler)
+    assert copied.parts is not sampler.parts
 
 
-def test_a_sampler_with_a_lasting_iterator_refuses_to_go_far_back(small_cache):
-    source = make_source(ROWS, 0, False, {"sampler": Cycling()})
-    source.add_to_seed(1)
-    assert source.indices(6, EVERYTHING) == stock_orders(Cycling())[6]
-    with pytest.raises(ConfigError, match="create the iterator in __iter__"):
-        source.indices(2, EVERYTHING)
+@pytest.mark.parametrize(("make", "is_same"), [(Counting, False), (lambda: list(range(SAMPLES)), True)])
+def test_after_a_long_rollback_the_digest_shows_whether_the_order_is_the_same(small_cache, make, is_same):
+    source = started({"sampler": make()})
+    digests = [source.order_digest(epoch) for epoch in range(EPOCHS)]
+    assert (source.order_digest(2) == digests[2]) is is_same
 
 
+@pytest.mark.ecosystem
+def test_accelerates_placeholder_batch_does_not_advance_a_batch_sampler():
+    pytest.importorskip("accelerate")
+    from frogzmq.integrations.accelerate.batches import first_batch
+
+    loader = DataLoader(range(SAMPLES), **OPTIONS["cut"](Counting()))
+    assert first_batch(loader).tolist() == next(iter(loader)).tolist()
+
+
+@pytest.mark.parametrize("options", ["batch sampler", "cut"])
 @pytest.mark.parametrize("make", [partial(RandomSampler, ROWS), partial(DistributedSampler, ROWS, 1, 0)])
-def test_a_stateless_sampler_skips_the_earlier_epochs(monkeypatch, make):
+def test_a_stateless_sampler_skips_the_earlier_epochs(monkeypatch, make, options):
     sampler, draws = make(), []
     iterate = type(sampler).__iter__
     monkeypatch.setattr(type(sampler), "__iter__", lambda self: draws.append(1) or iterate(self))
-    source = make_source(ROWS, 0, False, OPTIONS["batch sampler"](sampler))
+    source = make_source(ROWS, 0, False, OPTIONS[options](sampler))
     for epoch in (1000, 0, 1001, 0):
         source.batch_ends(epoch)
     assert len(draws) == 3

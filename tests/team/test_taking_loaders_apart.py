@@ -9,6 +9,7 @@ from torch.utils.data import DataLoader
 
 from frogzmq import ConfigError
 from frogzmq.integrations import loaders
+from frogzmq.team.data.sources import make_source
 
 pytestmark = pytest.mark.torch
 
@@ -45,3 +46,11 @@ def test_drop_last_passes_the_epoch_to_a_stream():
     stream.set_epoch = epochs.append
     loaders.take_apart(DataLoader(stream, 10, drop_last=True), "caller").dataset.set_epoch(3)
     assert epochs == [3]
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+def test_persistent_workers_reaches_the_teams_loader(persistent):
+    parts = loaders.take_apart(DataLoader(ROWS, 4, num_workers=1, persistent_workers=persistent), "caller")
+    options = dict(parts.options)
+    source = make_source(parts.dataset, 0, options.pop("shuffle"), options)
+    assert source.prefetches_across_epochs is persistent

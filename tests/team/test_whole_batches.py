@@ -235,10 +235,10 @@ def test_a_batch_sampler_defines_the_micro_batches(scripted):
 
 def test_a_packing_sampler_keeps_its_rows():
     batches = [[[4, 0], [3]], [[1], [5, 2]]]
-    order = BatchSamplerOrder(batches, 6, seed=0)
+    order = BatchSamplerOrder(batches, range(6), seed=0)
     assert [order.batch(0, [span]) for span in [(0, 3), (3, 6)]] == batches
     assert order.indices(0, [(0, 6)]) == [4, 0, 3, 1, 5, 2]
-    assert order.digest(0) != BatchSamplerOrder([[[4], [0, 3]], [[1], [5, 2]]], 6, seed=0).digest(0)
+    assert order.digest(0) != BatchSamplerOrder([[[4], [0, 3]], [[1], [5, 2]]], range(6), seed=0).digest(0)
 
 
 def test_the_sampler_inside_a_batch_sampler_is_seeded_alike_on_all_members(scripted):

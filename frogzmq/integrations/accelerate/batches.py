@@ -9,14 +9,17 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from frogzmq.integrations import loss_weights
 from frogzmq.team.batches import MicroBatches
+from frogzmq.team.data.orders import copy_sampler
 from frogzmq.team.losses import read_terms
 
 
 def first_batch(loader: DataLoader[Any]) -> Any:
-    """Load one batch without starting the loader's worker processes."""
+    """Load one batch without starting the loader's worker processes or advancing its batch sampler."""
     sampler: Any = loader.batch_sampler
     if type(sampler) is BatchSampler:
         return next(iter(DataLoader(loader.dataset, sampler.batch_size, collate_fn=loader.collate_fn)))
+    if (copied := copy_sampler(sampler, loader.dataset)) is not None:
+        sampler = copied
     return next(iter(DataLoader(loader.dataset, batch_sampler=sampler, collate_fn=loader.collate_fn)))
 
 

@@ -135,4 +135,3 @@ class IndexedSource(Source):
         if self._sandbox is not None:
             self._sandbox.stop()
         self._loader.close()
-        self._order.close()

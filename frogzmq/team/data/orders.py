@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import copy
 import operator
+import random
+import sys
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias
-from weakref import WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
 import torch
+from torch.utils import data
 
 from frogzmq.errors import ConfigError
-from frogzmq.team.data.sampler_state import SamplerState, seeded
 from frogzmq.team.data.seeding import derive_seed, isolated_generators
 from frogzmq.team.schedule import Spans, positions
 
@@ -26,6 +28,9 @@ _MIN_CACHED_EPOCHS = 2
 _MAX_CACHED_EPOCHS = 256
 _CACHED_INDICES = 1 << 21
 _MAX_BATCHES_PER_SAMPLE = 100  # in one epoch of a batch sampler
+_RANDOM_SAMPLERS = (data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler)
+_STATELESS_SAMPLERS = (data.SequentialSampler, data.DistributedSampler, *_RANDOM_SAMPLERS)
+_GLOBAL_GENERATORS = (torch.default_generator, np.random.mtrand._rand, random._inst)
 
 
 class SampleOrder:
@@ -56,124 +61,75 @@ class SampleOrder:
         """Return the position at which each batch ends, or None if the order does not define batches."""
         return None
 
-    def close(self) -> None:
-        """Return the user's sampler to its initial state, in which another loop expects it."""
 
-
-class _DrawnOrder(SampleOrder):
-    """An order that is drawn for each epoch. It keeps the epochs that are nearest to the latest one."""
+class ShuffledOrder(SampleOrder):
+    """A random permutation that depends only on the seed and the epoch."""
 
     def __init__(self, length: int, seed: int) -> None:
         super().__init__(length)
+        self.description = f"{length} samples with seed {seed}"
         self._script_seed = self._seed = seed
         self._cache: dict[int, _Epoch] = {}
+        self._cache_limit = min(_MAX_CACHED_EPOCHS, max(_MIN_CACHED_EPOCHS, _CACHED_INDICES // (length or 1)))
 
     def add_to_seed(self, order_seed: int) -> None:
         self._seed = self._script_seed + order_seed
-        self._restart()
-
-    def _restart(self) -> None:
         self._cache.clear()
 
     def indices(self, epoch: int, spans: Spans) -> list[int]:
         order = self._epoch(epoch).order
         return [index for start, stop in spans for index in order[start:stop].tolist()]
 
-    def digest(self, epoch: int) -> int:
-        return self._epoch(epoch).digest
-
     def _epoch(self, epoch: int) -> _Epoch:
         if epoch not in self._cache:
-            self._fill_cache(epoch)
+            self._keep(epoch, self._draw(epoch))
         return self._cache[epoch]
 
-    def _fill_cache(self, epoch: int) -> None:
-        limit = min(_MAX_CACHED_EPOCHS, max(_MIN_CACHED_EPOCHS, _CACHED_INDICES // (self.length or 1)))
+    def _keep(self, epoch: int, drawn: _Epoch) -> None:
         evictable = self._cache.keys() - {0}  # every step asks a batch sampler's first epoch for its length
-        if len(evictable) >= limit:
+        if len(evictable) >= self._cache_limit:
             del self._cache[max(evictable, key=lambda cached: abs(cached - epoch))]
-        self._cache[epoch] = self._draw(epoch)
-
-    def _draw(self, epoch: int) -> _Epoch:
-        raise NotImplementedError
-
-
-class ShuffledOrder(_DrawnOrder):
-    """A random permutation that depends only on the seed and the epoch."""
-
-    def __init__(self, length: int, seed: int) -> None:
-        super().__init__(length, seed)
-        self.description = f"{length} samples with seed {seed}"
-
-    def digest(self, epoch: int) -> int:
-        return 0
+        self._cache.setdefault(epoch, drawn)
 
     def _draw(self, epoch: int) -> _Epoch:
         # RandomState is the only generator in NumPy or torch that promises the same numbers in every release.
         return _Epoch(np.random.RandomState([self._seed % (1 << 32), epoch]).permutation(self.length))
 
 
-class _ScriptOrder(_DrawnOrder):
+class _ScriptOrder(ShuffledOrder):
     """An order from the user's sampler, whose generators are seeded from the seed and the epoch.
 
-    A sampler that keeps state between epochs yields all of them in sequence, on every member. To go back
-    beyond the cache, it starts again from its initial state. Other samplers yield only the requested epochs.
+    The sampler may keep state, so every member draws each epoch once, in sequence. An epoch that has left
+    the cache is drawn again, and the members' digests show whether it came out the same.
     """
 
     has_sampler = True
 
     def __init__(self, sampler: Any, dataset: Any, length: int, seed: int) -> None:
         super().__init__(length, seed)
-        if (unfinished := _orders_by_sampler.get(id(sampler))) is not None:
-            unfinished.close()  # a notebook has interrupted its loop
-        _orders_by_sampler[id(sampler)] = self
         self._sampler = sampler
         self._name = type(sampler).__name__
         self._dataset_length = len(dataset)
-        self._state = SamplerState(sampler, dataset)
-        self._next_epoch = 0  # of the sampler's state
-        self._epoch(0)  # reports an invalid sampler before this member joins the team
+        self._next_epoch = 0
 
-    def close(self) -> None:
-        if self._state.can_rewind:
-            self._state.rewind()
-            self._next_epoch = 0
+    def add_to_seed(self, order_seed: int) -> None:
+        super().add_to_seed(order_seed)
+        self._next_epoch = 0
 
-    def _restart(self) -> None:
-        if self._state.can_rewind:  # otherwise the new seed applies from the next epoch on
-            self.close()
-            self._cache.clear()
+    def digest(self, epoch: int) -> int:
+        return self._epoch(epoch).digest
 
-    def _fill_cache(self, epoch: int) -> None:
-        if not self._state.is_stateful and self._draw_directly(epoch):
-            return
-        if epoch < self._next_epoch:
-            self.close()
-        if epoch < self._next_epoch:
-            raise ConfigError(
-                f"The team has gone back to epoch {epoch}, but the sampler ({self._name}) cannot, because it "
-                "keeps an iterator between epochs. Restart this member, or create the iterator in __iter__."
-            )
-        with self._state.watching():
-            for following in range(self._next_epoch, epoch + 1):
-                if following in self._cache:
-                    self._draw(following)  # only advances the sampler
-                else:
-                    super()._fill_cache(following)
-                self._next_epoch = following + 1
+    def _epoch(self, epoch: int) -> _Epoch:
+        while self._next_epoch <= epoch and not is_stateless(self._sampler):
+            self._keep(self._next_epoch, self._draw(self._next_epoch))
+            self._next_epoch += 1
+        return super()._epoch(epoch)
 
-    def _draw_directly(self, epoch: int) -> bool:
-        """Skip to ``epoch``. Return False if the sampler turns out to need the epochs before it."""
-        with self._state.watching():
-            super()._fill_cache(epoch)
-        if self._state.is_stateful and epoch != self._next_epoch:
-            self._restart()
-            return False
-        self._next_epoch = epoch + 1
-        return True
+    def _draw(self, epoch: int) -> _Epoch:
+        return self._draw_from(self._sampler, epoch)
 
-
-_orders_by_sampler: WeakValueDictionary[int, _ScriptOrder] = WeakValueDictionary()
+    def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
+        raise NotImplementedError
 
 
 class SamplerOrder(_ScriptOrder):
@@ -182,10 +138,12 @@ class SamplerOrder(_ScriptOrder):
     def __init__(self, sampler: Any, dataset: Any, seed: int) -> None:
         super().__init__(sampler, dataset, _checked_length(sampler), seed)
         self.description = f"{self.length} samples from {self._name[:48]} with seed {seed}"
+        if (copied := copy_sampler(sampler, dataset)) is not None:
+            self._draw_from(copied, 0)  # reports an invalid sampler before this member joins the team
 
-    def _draw(self, epoch: int) -> _Epoch:
-        with _drawing([self._sampler], self._seed, epoch):
-            items = islice(self._sampler, self.length + 1)  # the sampler may be infinite
+    def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
+        with _drawing([sampler], self._seed, epoch):
+            items = islice(sampler, self.length + 1)  # the sampler may be infinite
             order = _checked_indices(items, self._name, self._dataset_length)
         if len(order) != self.length:
             actual = "more" if len(order) > self.length else len(order)
@@ -201,7 +159,10 @@ class BatchSamplerOrder(_ScriptOrder):
 
     def __init__(self, batch_sampler: Any, dataset: Any, seed: int) -> None:
         super().__init__(batch_sampler, dataset, len(dataset), seed)
-        self.length = len(self._epoch(0).order)
+        copied = copy_sampler(batch_sampler, dataset)
+        self._cache[0] = self._draw_from(batch_sampler if copied is None else copied, 0)
+        self._next_epoch = 1 if copied is None else 0
+        self.length = len(self._cache[0].order)
         self.description = f"{len(dataset)} samples in batches from {self._name[:48]} with seed {seed}"
 
     def batch(self, epoch: int, spans: Spans) -> list[Any]:
@@ -213,15 +174,16 @@ class BatchSamplerOrder(_ScriptOrder):
         return [batches.order[selected[rows == row]].tolist() for row in np.unique(rows)]
 
     def batch_ends(self, epoch: int) -> Indices | None:
-        return self._epoch(epoch).ends
+        # The first epoch's batches are counted before the run's seed is known, which must not cause a draw.
+        return (self._cache.get(epoch) or self._epoch(epoch)).ends
 
-    def _draw(self, epoch: int) -> _Epoch:
-        samplers = [self._sampler, getattr(self._sampler, "sampler", None)]
-        for sampler in samplers:
-            _reject_replicas(sampler)
+    def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
+        samplers = [sampler, getattr(sampler, "sampler", None)]
+        for part in samplers:
+            _reject_replicas(part)
         limit = _MAX_BATCHES_PER_SAMPLE * self._dataset_length  # the sampler may be infinite
         with _drawing(samplers, self._seed, epoch):
-            batches = [self._checked_batch(batch) for batch in islice(self._sampler, limit + 1)]
+            batches = [self._checked_batch(batch) for batch in islice(sampler, limit + 1)]
         if not 0 < len(batches) <= limit:
             raise ConfigError(
                 f"The batch sampler ({self._name}) yielded {'too many' if batches else 'no'} batches in "
@@ -251,6 +213,22 @@ class _Epoch(NamedTuple):
     row_ends: Indices | None = None
 
 
+def is_stateless(sampler: Any) -> bool:
+    """Return whether a draw is known to leave the sampler unchanged, so that epochs can be skipped."""
+    if type(sampler) is data.BatchSampler:
+        return is_stateless(sampler.sampler)
+    return type(sampler) in _STATELESS_SAMPLERS or getattr(sampler, "wraps_stateless_sampler", False)
+
+
+def copy_sampler(sampler: Any, dataset: Any) -> Any:
+    """Return an equal sampler whose draws do not advance this one, or None if it cannot be copied."""
+    memo = {id(shared): shared for shared in [dataset, *sys.modules.values(), *_GLOBAL_GENERATORS]}
+    try:
+        return sampler if is_stateless(sampler) else copy.deepcopy(sampler, memo)
+    except Exception:  # as with a lock, an open file or a running generator
+        return None
+
+
 def _digest(values: Indices) -> int:
     return zlib.crc32(values.astype("<i8").tobytes())
 
@@ -264,7 +242,7 @@ def _drawing(samplers: list[Any], seed: int, epoch: int) -> Iterator[None]:
         stack.enter_context(torch.device("cpu"))
         for sampler in samplers:
             generator = getattr(sampler, "generator", None)
-            stack.enter_context(seeded(generator, derive_seed("sampler.generator", seed, epoch)))
+            stack.enter_context(_seeded(generator, derive_seed("sampler.generator", seed, epoch)))
             if isinstance(generator, torch.Generator):
                 stack.enter_context(torch.device(generator.device))
             if hasattr(sampler, "set_epoch"):
@@ -315,3 +293,23 @@ def _checked_length(sampler: Any) -> int:
     if not length:
         raise ConfigError(f"The sampler ({name}) is empty. It must yield at least one index.")
     return length
+
+
+@contextmanager
+def _seeded(generator: Any, seed: int) -> Iterator[None]:
+    """Seed a sampler's own generator for the duration of the block. Other code may share the generator."""
+    with ExitStack() as restore:
+        if isinstance(generator, torch.Generator):
+            restore.callback(generator.set_state, generator.get_state())
+            generator.manual_seed(seed)
+        elif isinstance(generator, np.random.Generator):
+            bits = generator.bit_generator
+            restore.callback(setattr, bits, "state", bits.state)
+            bits.state = type(bits)(seed).state
+        elif isinstance(generator, np.random.RandomState):
+            restore.callback(generator.set_state, generator.get_state())
+            generator.seed(seed % (1 << 32))
+        elif isinstance(generator, random.Random):
+            restore.callback(generator.setstate, generator.getstate())
+            generator.seed(seed)
+        yield
