@@ -167,7 +167,10 @@ def check_terms(terms: list[Term], samples: int) -> None:
             "number, as in team.backward(loss, weight=len(x))."
         )
     denominators = [None if term.denominator is None else float(term.denominator) for term in terms]
-    if (first := denominators[0]) is not None:
+    has_class_weights = any(term.class_weights is not None for term in terms)
+    first = denominators[0]
+    # With class weights, a part that has a denominator of 0 can still add to the smoothing term.
+    if first is not None and (first or not has_class_weights):
         is_rounded = any(term.denominator is not None and term.denominator.itemsize == 2 for term in terms)
         tolerance = 1e-2 if is_rounded else 1e-5
         if all(other is not None and math.isclose(other, first, rel_tol=tolerance) for other in denominators):

@@ -56,9 +56,7 @@ class GradientLoop(TrainingLoop):
     def __init__(self, plan: LoopPlan, bits: int | None, use_script_settings: bool) -> None:
         super().__init__(plan)
         self._encoding = Encoding.with_bits(bits)
-        self._is_handwritten = plan.state.base.caller == "Team"  # otherwise a framework runs the loop
-        if self._is_handwritten:
-            plan.state.check_schedulers()
+        plan.state.check_schedulers()
         self._replica = Replica(
             plan.state,
             use_script_settings,
@@ -183,7 +181,7 @@ class GradientLoop(TrainingLoop):
         It gets a placeholder without gradients. What it does to the state on its way there, such as a
         scheduler's step, is undone when it reads ``is_epoch_end``.
         """
-        if not self._is_handwritten or self._asks_for_epoch_end is False:
+        if not self.plan.state.is_handwritten or self._asks_for_epoch_end is False:
             return
         self._held, self._has_placeholder = [], True
         self._before_epoch_end = Content.copy_of(self.position, self._replica.read())

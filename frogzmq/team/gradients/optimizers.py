@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import cache, wraps
 from typing import Any
+from weakref import WeakSet
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -26,6 +29,27 @@ ALTERNATING_ADVICE = (
     "A Team takes one gradient for each batch, so it cannot train a GAN or use LBFGS. For those, use "
     "DistributedDataParallel with `frogzmq run --as-backend`."
 )
+
+
+class _Created(threading.local):
+    def __init__(self) -> None:
+        self.objects: WeakSet[Any] = WeakSet()
+
+
+_created = _Created()
+
+
+@cache
+def _observe_creation(kind: Any) -> None:
+    """List this thread's new objects of a class in ``_created``. torch has no hook for that."""
+    original = kind.__init__
+
+    @wraps(original)
+    def create(self: Any, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        _created.objects.add(self)
+
+    kind.__init__ = create
 
 
 @untraced
@@ -59,6 +83,9 @@ class OptimizerWatch:
         for optimizer in instances_of(Optimizer):
             if not self._is_own(optimizer):
                 self._first_steps.update(dict.fromkeys(parameters_of(optimizer), -1))
+        for kind in (Optimizer, LRScheduler, ReduceLROnPlateau):
+            _observe_creation(kind)
+        _created.objects.clear()
         self._handles = [
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),
@@ -69,7 +96,15 @@ class OptimizerWatch:
             handle.remove()
 
     def start_step(self) -> None:
+        """Refuse what the last step has created, because a run that resumed after it would never do so."""
         self._steps += 1
+        while _created.objects:
+            created = _created.objects.pop()
+            if not isinstance(created, Optimizer):
+                if self._is_own(created.optimizer):
+                    self._state.check_schedulers()
+            elif not self._is_own(created):
+                self._check_not_shared(created)
 
     def _is_own(self, optimizer: Any) -> bool:
         groups = vars(optimizer).get("param_groups", ())  # which an optimizer shares with its wrappers
@@ -85,19 +120,23 @@ class OptimizerWatch:
             self._check_added_groups(optimizer)
             self._before_update()
             return
+        self._check_not_shared(optimizer)
         kind = type(optimizer).__name__
         for weight in parameters_of(optimizer):
-            if weight in self._names and weight.requires_grad:
-                raise ConfigError(
-                    f"An optimizer ({kind}) that was not passed to the Team updates {self._names[weight]}, "
-                    "so a member that joins or resumes would train differently. Create all optimizers before "
-                    "the Team, and pass them to it. To train more layers later, use "
-                    "optimizer.add_param_group()."
-                )
             if weight.grad is not None:
                 self._first_steps.setdefault(weight, self._steps)
                 self._updated[weight] = kind
                 self._check_lasting(weight, kind)
+
+    def _check_not_shared(self, optimizer: Any) -> None:
+        for weight in parameters_of(optimizer):
+            if weight in self._names and weight.requires_grad:
+                raise ConfigError(
+                    f"An optimizer ({type(optimizer).__name__}) that was not passed to the Team has "
+                    f"{self._names[weight]}, so a member that joins or resumes would train differently. "
+                    "Create all optimizers before the Team, and pass them to it. To train more layers later, "
+                    "use optimizer.add_param_group()."
+                )
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
         if threading.get_ident() == self._thread and self._is_own(optimizer):

@@ -97,6 +97,11 @@ class SharedState:
         # Functions of added groups that a rollback removed, by scheduler and index.
         self._removed_functions: dict[tuple[str, int], Any] = {}
 
+    @property
+    def is_handwritten(self) -> bool:
+        """Whether the script has its own loop. Otherwise a framework takes care of epochs and schedulers."""
+        return self.base.caller == "Team"
+
     def check_optimized(self) -> None:
         """Raise ``ConfigError`` if an optimizer has parameters that the model lacks."""
         own = set(self.model.parameters())
@@ -110,13 +115,15 @@ class SharedState:
 
     def check_schedulers(self) -> None:
         """Raise ``ConfigError`` if an optimizer has a scheduler that is not a part."""
+        if not self.is_handwritten:
+            return
         optimizers = [part for part in self.parts.values() if hasattr(part, "param_groups")]
         for optimizer in optimizers:
             for scheduler in schedulers_left_out(optimizer, self.parts.values()):
                 raise ConfigError(
                     f"Team: The optimizer's {type(scheduler).__name__} was not passed to the team, so a "
-                    "member that joins or resumes would have the wrong learning rate. Pass it, as in "
-                    "Team(model, optimizer, scheduler)."
+                    "member that joins or resumes would have the wrong learning rate. Create it before the "
+                    "Team and pass it, as in Team(model, optimizer, scheduler)."
                 )
 
     def _load_own_model(self, saved: dict[str, Any]) -> None:
