@@ -98,10 +98,13 @@ def test_other_labels_are_refused_despite_augmentation(scripted, generator):
     assert first.error is None
 
 
-def test_other_pictures_with_the_same_labels_get_a_warning(scripted):
-    members = scripted.run(partial(train, Pictures()), partial(train, Pictures(listing_seed=1)))
-    log = "".join(member.log for member in members)
-    assert log.count("probably has other data, because dataset[i]['x']") == 1
+def test_other_pictures_with_the_same_labels_are_refused(scripted):
+    (first,) = scripted.start(partial(train, Pictures()))
+    scripted.run_to(2)
+    other = scripted.join(partial(train, Pictures(listing_seed=1)))
+    assert "the data differs in dataset[i]['x']" in other.error
+    scripted.finish()
+    assert first.error is None
 
 
 @pytest.mark.parametrize(

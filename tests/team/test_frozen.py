@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 import shutil
 from functools import partial
@@ -253,5 +254,8 @@ def test_an_unrestorable_state_is_reported_before_the_first_step(mode: str, capl
     model = make_model()
     model.register_state_dict_post_hook(lambda _, state, *__: state.__delitem__("3.bias"))
     model.register_load_state_dict_post_hook(lambda _, result: result.missing_keys.clear())
-    create(model)
-    assert "The trainable parameter 3.bias is not in model.state_dict()" in caplog.text
+    state = create(model)._state
+    saved, bias = copy.deepcopy(state.read()), model[3].bias.detach().clone()
+    model[3].bias.data.add_(1)
+    state.load(saved, "the state")
+    assert torch.equal(model[3].bias, bias)  # although the state dict lacks it

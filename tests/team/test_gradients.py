@@ -175,13 +175,11 @@ def test_padded_sequences_unequal_shares_micro_batches_and_a_kill(
     check_run(a, c, tolerance=tolerance)
     assert [row["shares"] for row in a.notes[1:4]] == [[4, 8, 16], [4, 8, 16], [4, 16]]
     assert len(killed.notes) == 3
-    assert "padded labels" not in a.log
 
 
-def test_plain_backward_weights_by_samples_and_warns_once_about_padding(scripted: ScriptedTeam) -> None:
+def test_a_mean_over_padded_positions_is_weighted_by_samples(scripted: ScriptedTeam) -> None:
     team = run(scripted, *unequal(Script(plain=True, by_tokens=False)))
     check_run(*team, by_tokens=False)
-    assert [member.log.count("padded labels") for member in team] == [1, 1, 1]
 
 
 @pytest.mark.integration

@@ -144,7 +144,7 @@ def test_the_scaler_of_another_model_is_ignored(scripted):
         assert member.value == pytest.approx(single_process(member), abs=1e-6)
         assert "GradScaler" not in member.log
     (alone,) = scripted.run(partial(train_with_two_scalers, 4.0, 1024.0))
-    assert alone.log.count("did not see the optimizer's GradScaler") == 1
+    assert "did not see the optimizer's GradScaler" in alone.error
 
 
 def train_with_a_shared_scaler(enabled):

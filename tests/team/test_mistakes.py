@@ -170,9 +170,9 @@ def test_a_step_needs_a_backward_pass_outside_no_sync() -> None:
         team.backward(loss_of(team, x))
 
 
-def test_a_trainer_that_iterates_over_the_batches_is_pointed_to_its_integration(caplog):
+def test_a_trainer_that_iterates_over_the_batches_is_pointed_to_its_integration():
     from frogzmq.team.batches import Batches
 
     batches = Batches((each for each in [1, 2]), 2, lambda: False, lambda: 0)
-    assert eval("list(batches)", {"__name__": "transformers.trainer", "batches": batches}) == [1, 2]
-    assert "prepare_trainer(trainer)" in caplog.text
+    with pytest.raises(ConfigError, match=r"prepare_trainer\(trainer\)"):
+        eval("list(batches)", {"__name__": "transformers.trainer", "batches": batches})

@@ -62,16 +62,16 @@ def is_finite(values: list[float]) -> bool:
 def test_a_non_finite_gradient_is_left_out_and_named(scripted: ScriptedTeam, kind: str, norm: bool) -> None:
     # The faster member's buffers are those that the team normally uses. In step 5, both members fail.
     fast, slow = scripted.run(
-        partial(train, kind, {2, 5}, norm), partial(train, kind, {3, 5}, norm), speeds=[2, 1]
+        partial(train, kind, {0, 5}, norm), partial(train, kind, {2, 5}, norm), speeds=[2, 1]
     )
     assert column(fast, "after") == column(slow, "after")
     assert is_finite(fast.value)
-    for step, bad, good in ((2, fast, slow), (3, slow, fast)):
+    for step, bad, good in ((0, fast, slow), (2, slow, fast)):
         row = good.notes[step]
-        assert (row["used"], row["skipped"]) == (row["own"], bad.notes[step]["own"])
+        assert (row["used"], row["skipped"]) == (row["own"], [])
         assert (
             f"{bad} in step {step} contained NaN or infinity and was left out. Its samples had the "
-            f"dataset indices {', '.join(map(str, row['skipped']))}."
+            f"dataset indices {', '.join(map(str, bad.notes[step]['own']))}. Another member tries them next."
         ) in good.log
         model = make_model(norm)
         values = iter(row["before"])
@@ -90,7 +90,8 @@ def test_only_the_member_and_step_with_a_non_finite_gradient_are_logged(scripted
     good, bad = scripted.run(partial(train, "exact", set()), partial(train, "exact", {1}))
     named = re.findall(r"The gradient of (.+) in step (\d+) contained NaN", good.log)
     assert named == [(str(bad), "1")]
-    assert good.notes[1]["skipped"] == bad.notes[1]["own"]
+    assert good.notes[2]["own"] == bad.notes[1]["own"]
+    assert not any(column(good, "skipped"))
 
 
 @pytest.mark.parametrize("kind", ["exact", "quantized"])
@@ -162,7 +163,7 @@ def test_divergence_is_attributed_to_the_minority_the_newer_member_or_nan() -> N
 def test_the_tolerance_for_divergence_depends_on_each_parameters_dtype(dtype: torch.dtype) -> None:
     def diverges(narrow: float, wide: float) -> bool:
         ours, theirs = (
-            Probe.of([torch.tensor([first], dtype=dtype), torch.tensor([second])])
+            Probe.of({"narrow": torch.tensor([first], dtype=dtype), "wide": torch.tensor([second])})
             for first, second in ((1.0, 1.0), (narrow, wide))
         )
         return bool(diverged_ranks([ours.values, theirs.values], ours.parameters))

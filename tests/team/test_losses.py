@@ -1,0 +1,146 @@
+"""What a team reads from a loss's autograd nodes. These tests fail if torch renames any of it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from support.team.members import note
+from torch import nn
+from torch.nn import functional as F
+
+from frogzmq import Team
+from frogzmq.diloco import DiLoCo
+
+DRAW = torch.Generator().manual_seed(0)
+X = torch.randn(24, 4, dtype=torch.float64, generator=DRAW)
+TARGETS = torch.rand(24, 6, dtype=torch.float64, generator=DRAW)
+LABELS = torch.randint(6, (24,), generator=DRAW)
+TOKENS = torch.randint(3, (24, 2), generator=DRAW)
+TOKENS[:3] = 0  # a micro-batch of nothing but padding
+MASK = TARGETS * (TOKENS[:, :1] > 0) > 0.3
+CLASS_WEIGHTS = torch.tensor([0, 1, 2, 30, 400, 5], dtype=torch.float64)
+LABELS[3:6] = 0  # and one without weight
+
+
+def padded(out, i, **options):
+    return F.cross_entropy(out.view(-1, 3), TOKENS[i].flatten(), ignore_index=0, **options)
+
+
+def weighted(out, i, **options):
+    return F.cross_entropy(out, LABELS[i], CLASS_WEIGHTS, **options)
+
+
+RECOMBINED = {
+    "padding": padded,
+    "class weights": weighted,
+    "classes in the middle": lambda out, i: F.cross_entropy(out.view(-1, 3, 2), TOKENS[i], ignore_index=0),
+    "smoothed padding": partial(padded, label_smoothing=0.1),
+    "smoothed class weights": lambda out, i: F.cross_entropy(
+        out, LABELS[i], CLASS_WEIGHTS + 1, label_smoothing=0.1
+    ),
+    "two heads with one mask": lambda out, i: padded(out, i) + 0.3 * padded(out.tanh(), i),
+    "a constant": lambda out, i: -(2 * weighted(out, i)).mean() / 3,
+    "selected values": lambda out, i: F.huber_loss(out[MASK[i]], TARGETS[i][MASK[i]]),
+    "a mask": lambda out, i: ((out - TARGETS[i]).square() * MASK[i]).sum() / MASK[i].sum(),
+    "a sum over tokens": lambda out, i: padded(out, i, reduction="none").sum() / (TOKENS[i] != 0).sum(),
+    "a sum": partial(weighted, reduction="sum"),
+    "a summed bce": lambda out, i: F.binary_cross_entropy_with_logits(out, TARGETS[i], reduction="sum"),
+    "a summed l1": lambda out, i: F.l1_loss(out, TARGETS[i], reduction="sum"),
+    "a sum by hand": lambda out, i: F.mse_loss(out, TARGETS[i], reduction="none").sum(),
+    "a sum over len": lambda out, i: weighted(out, i, reduction="sum") / len(i),
+    "a sum over classes": lambda out, i: (out.square().mean(0) * CLASS_WEIGHTS).sum() / CLASS_WEIGHTS.sum(),
+    "plain means": lambda out, i: torch.stack([F.cross_entropy(out, LABELS[i]), out.abs().mean()]).mean(),
+}
+REFUSED = {
+    "class weights": lambda out, i: weighted(out, i) + out.square().mean(),
+    "padding or a mask": lambda out, i: torch.stack([padded(out, i), F.mse_loss(out, TARGETS[i])]).sum(),
+    "summed loss": lambda out, i: F.mse_loss(out, TARGETS[i], reduction="sum") - 0.5 * out.exp().sum(),
+}
+
+
+def make_model():
+    torch.manual_seed(0)
+    return nn.Linear(4, 6).double()
+
+
+def train(loss_of, *, is_plain=False, micro_batch_size=3, uses_diloco=False, **options):
+    """Note each step's gradient and loss. The weights stay as they are."""
+    model = make_model()
+    team = Team(
+        model, torch.optim.SGD(model.parameters()), exchange=DiLoCo(model, every=4) if uses_diloco else None
+    )
+    for step in team.batches(range(24), 12, shuffle=False, micro_batch_size=micro_batch_size, **options):
+        for i in step if micro_batch_size else [step]:
+            loss = loss_of(model(X[i]), i)
+            loss.backward() if is_plain else team.backward(loss)
+        note((team.global_indices, model.weight.grad.clone(), None if is_plain else team.loss))
+        model.zero_grad()
+
+
+def check_steps(member, loss_of):
+    assert len(member.notes) == 2
+    for indices, gradient, team_loss in member.notes:
+        model, i = make_model(), torch.tensor(indices)
+        loss = loss_of(model(X[i]), i)
+        loss.backward()
+        torch.testing.assert_close(gradient, model.weight.grad)
+        assert team_loss in (None, pytest.approx(loss.item()))
+
+
+@pytest.mark.parametrize("name", RECOMBINED)
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_a_split_batch_has_one_processs_gradient_and_loss(scripted, name, is_plain):
+    script = partial(train, RECOMBINED[name], is_plain=is_plain)
+    for member in scripted.run(script, partial(script, micro_batch_size=None), speeds=[2, 1]):
+        check_steps(member, RECOMBINED[name])
+
+
+@pytest.mark.parametrize("name", ["class weights", "a sum"])
+def test_diloco_recombines_its_micro_batches(scripted, name):
+    (member,) = scripted.run(partial(train, RECOMBINED[name], uses_diloco=True))
+    check_steps(member, RECOMBINED[name])
+
+
+@pytest.mark.parametrize("cause", REFUSED)
+def test_a_compound_loss_is_refused_by_one_member_unless_batches_are_whole(scripted, cause):
+    script = partial(train, REFUSED[cause], micro_batch_size=None)
+    (refused,) = scripted.run(script)
+    assert cause in refused.error
+    assert not refused.notes
+    for member in scripted.run(*[partial(script, whole_batches=True)] * 2):
+        check_steps(member, REFUSED[cause])
+
+
+def test_members_whose_losses_are_of_different_kinds_are_refused(scripted):
+    losses = RECOMBINED["a sum"], RECOMBINED["plain means"]
+    for member in scripted.run(*(partial(train, loss_of) for loss_of in losses)):
+        assert "different kinds of losses" in member.error
+        assert not member.notes
+
+
+class HiddenLoss(torch.autograd.Function):
+    @staticmethod
+    def forward(context, out):
+        context.shape = out.shape
+        return out.mean()
+
+    @staticmethod
+    def backward(context, gradient):
+        return gradient.expand(context.shape)
+
+
+def train_with_a_hidden_loss(label, weight):
+    model = make_model()
+    team = Team(model, torch.optim.SGD(model.parameters()))
+    for batch in team.batches([{"x": x, "labels": torch.tensor([1, label])} for x in X], 24):
+        team.backward(HiddenLoss.apply(model(batch["x"])), weight)
+
+
+@pytest.mark.parametrize(
+    ("label", "weight", "is_refused"), [(-100, None, True), (-100, 5, False), (2, None, False)]
+)
+def test_a_hidden_loss_needs_a_weight_if_the_labels_are_padded(scripted, label, weight, is_refused):
+    (member,) = scripted.run(partial(train_with_a_hidden_loss, label, weight))
+    assert ("compiled or custom code" in member.error) if is_refused else member.error is None
