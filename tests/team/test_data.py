@@ -171,7 +171,10 @@ def test_a_late_joiner_gets_the_same_order_from_a_sampler(source_for, make_sampl
     assert late.description == f"30 samples from {type(sampler).__name__} with seed 0"
 
 
-class EndlessSampler(list):
+class EndlessSampler:
+    def __len__(self):
+        return 1
+
     def __iter__(self):
         return itertools.repeat(0)
 
@@ -188,7 +191,7 @@ class Stream(data.IterableDataset):
         (range(9), {"sampler": data.BatchSampler(range(9), 2, False)}, "batch sampler"),
         (range(9), {"sampler": iter([1])}, "no length"),
         (range(9), {"sampler": []}, "is empty"),
-        (range(9), {"sampler": EndlessSampler([1])}, "has length 1, but yielded more"),
+        (range(9), {"sampler": EndlessSampler()}, "has length 1, but yielded more"),
         (range(9), {"sampler": [9]}, "index 9, which is out of range"),
         (range(9), {"batch_size": 2}, "does not accept batch_size"),
         (Stream(), {"sampler": [0]}, "has no indices"),

@@ -161,6 +161,13 @@ def test_a_copy_shares_the_dataset_and_the_global_generators():
     assert copied.parts is not sampler.parts
 
 
+def test_a_subclass_of_list_is_not_advanced_by_copying():
+    class Listed(Counting, list):
+        pass
+
+    assert started({"sampler": Listed()}).indices(0, EVERYTHING) == stock_orders(Listed())[0]
+
+
 @pytest.mark.parametrize(("make", "is_same"), [(Counting, False), (lambda: list(range(SAMPLES)), True)])
 def test_after_a_long_rollback_the_digest_shows_whether_the_order_is_the_same(small_cache, make, is_same):
     source = started({"sampler": make()})

@@ -222,6 +222,8 @@ def is_stateless(sampler: Any) -> bool:
 
 def copy_sampler(sampler: Any, dataset: Any) -> Any:
     """Return an equal sampler whose draws do not advance this one, or None if it cannot be copied."""
+    if isinstance(sampler, list) and type(sampler) is not list:
+        return None  # deepcopy would run its __iter__, which may never end
     memo = {id(shared): shared for shared in [dataset, *sys.modules.values(), *_GLOBAL_GENERATORS]}
     try:
         return sampler if is_stateless(sampler) else copy.deepcopy(sampler, memo)
