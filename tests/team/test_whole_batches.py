@@ -163,7 +163,7 @@ def test_an_idle_member_that_misses_a_result_fetches_it(scripted):
 def train_with_scaler():
     learner, scaler = Learner(), torch.amp.GradScaler("cpu")
     learner.model.float()
-    team = frogzmq.Team(learner.model, learner.optimizer, scaler=scaler)
+    team = frogzmq.Team(learner.model, learner.optimizer, learner.scheduler, scaler=scaler)
     for step in team.batches(
         [(x.float(), y.float()) for x, y, _ in ROWS], 4, 1, micro_batch_size=4, whole_batches=True
     ):

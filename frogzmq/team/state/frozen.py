@@ -88,6 +88,7 @@ class FrozenBase:
     Attributes:
         keys: For each parameter of the base, its keys in the state dict. A tied or quantized one has several.
         quantized: The keys of the quantized parameters of the base.
+        unwatched: The keys whose dtype a quantized layer's forward pass may change.
     """
 
     def __init__(self, model: nn.Module, verify: bool) -> None:
@@ -110,9 +111,7 @@ class FrozenBase:
         weights = set(map(plain_name, scales))
         self.quantized = {key for keys in self.keys.values() if keys[0] in weights for key in keys}
         # In its forward pass, bitsandbytes may convert the scales and the bias to another dtype.
-        self._unwatched = (self.quantized - weights) | {
-            key.removesuffix("weight") + "bias" for key in weights
-        }
+        self.unwatched = (self.quantized - weights) | {key.removesuffix("weight") + "bias" for key in weights}
         self._initial: dict[str, tuple[str, list[int]]] | None = None  # by key: the digest and the shape
         self._initial_scales: dict[str, MeanScale] = {}  # by the name of a 4-bit parameter
         self._digests: dict[str, tuple[object, str]] = {}  # by key: the fingerprint, and the digest then
@@ -123,7 +122,7 @@ class FrozenBase:
             own = _by_plain_name(self._model.state_dict())
             self.keys = {name: keys for name, keys in self.keys.items() if own.keys() >= set(keys)}
             keys = [key for keys in self.keys.values() for key in keys] if self.verify else []
-            self._initial = {key: (self._digest(key, own[key]), list(own[key].shape)) for key in keys}
+            self._initial = {key: (self.digest(key, own[key]), list(own[key].shape)) for key in keys}
             for name, keys in self.keys.items():
                 if self.verify and (scale := self._mean_scale(own, keys)):
                     self._initial_scales[name] = scale
@@ -166,7 +165,7 @@ class FrozenBase:
                 max(buffers, key=lambda name: buffers[name].nbytes),
             )
 
-    def _digest(self, key: str, tensor: Tensor) -> str:
+    def digest(self, key: str, tensor: Tensor) -> str:
         """Return a tensor's digest. It is hashed again only if it shows signs of having been modified.
 
         In-place operations raise the tensor's version. Those on ``tensor.data`` do not, so a few values are
@@ -175,7 +174,7 @@ class FrozenBase:
         if isinstance(tensor, StreamedTensor):
             return tensor.digest()
         version = 0 if tensor.is_inference() else tensor._version
-        watched = "" if key in self._unwatched else tensor_digest(sample_values(tensor, WATCHED_VALUES))
+        watched = "" if key in self.unwatched else tensor_digest(sample_values(tensor, WATCHED_VALUES))
         fingerprint = version, watched
         known = self._digests.get(key)
         if known is None or known[0] != fingerprint:
@@ -198,7 +197,7 @@ class FrozenBase:
         omitted = {
             key: initial[key]
             for keys in self._frozen_keys().values()
-            if all(key in own and self._digest(key, own[key]) == initial[key][0] for key in keys)
+            if all(key in own and self.digest(key, own[key]) == initial[key][0] for key in keys)
             for key in keys
         }
         for key in [key for key in state["model"] if plain_name(key) in omitted]:
@@ -221,7 +220,7 @@ class FrozenBase:
         unequal = {
             key
             for key, (digest, _) in omitted.items()
-            if key not in tensors or not (is_constant_table(key) or self._digest(key, tensors[key]) == digest)
+            if key not in tensors or not (is_constant_table(key) or self.digest(key, tensors[key]) == digest)
         }
         for name, keys in self.keys.items():
             differs_only_in_scales = name not in unequal and unequal.intersection(keys)

@@ -50,10 +50,10 @@ class WeightCopy:
         frozen = self._frozen = FrozenBase(self.part, verify=False)
         base = {}
         for key, item in self._entries().items():
-            if key in frozen.quantized or key in frozen._unwatched or hasattr(item, "__tensor_flatten__"):
+            if key in frozen.quantized or key in frozen.unwatched or hasattr(item, "__tensor_flatten__"):
                 base[key] = "", ""  # quantized layers are constant, and their form varies by machine
             elif isinstance(item, nn.Parameter) and (self.tensors or not item.requires_grad):
-                base[key] = str(item.dtype), frozen._digest(key, item)
+                base[key] = str(item.dtype), frozen.digest(key, item)
         return {key: fingerprint for key, fingerprint in base.items() if key not in self.tensors}
 
     def _base_tensors(self) -> dict[str, Tensor]:
@@ -71,7 +71,7 @@ class WeightCopy:
             for key, (dtype, digest) in (self._base or {}).items()
             if key in entries
             and str(entries[key].dtype) == dtype
-            and self._frozen._digest(key, entries[key]) != digest
+            and self._frozen.digest(key, entries[key]) != digest
         ]
 
     def _copy(self, entries: Mapping[str, Any]) -> None:

@@ -86,7 +86,8 @@ class State:
 _PACKAGE = f"{Path(frogzmq.__file__).parent}{os.sep}"
 _TRANSPARENT = (__file__, f"{Path(torch.__file__).parent}{os.sep}")
 # These are not part of a step, or wait once for each call by the script.
-_UNCOUNTED_FILES = ("backend/", "team/state/", "team/evaluation.py", "algorithms/replica_sync.py")
+_UNCOUNTED_FILES = ("backend/", "team/state/", "algorithms/replica_sync.py")
+_UNCOUNTED_FILES += ("team/evaluation.py", "team/predictions.py")
 # These wait in their own thread, or for the blocking copies of a device without streams.
 _UNCOUNTED_FILES += ("streaming/",)
 _UNCOUNTED_FUNCTIONS = ("idle_until",)
