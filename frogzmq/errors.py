@@ -69,9 +69,9 @@ class VersionMismatch(WireError):
 class IntegrityError(WireError):
     """Data does not match its digest, or ranks disagree about data that must be identical.
 
-    Raised if a machine repeatedly sends corrupt chunks, if a comparison of receipts or fingerprints fails, or
-    if all checkpoints of a `Team` are damaged. Do not use the affected results. Check the memory, disk and
-    frogzmq release of the machine that the message names.
+    Raised if a machine repeatedly sends corrupt chunks, if a comparison of receipts or fingerprints fails, if
+    all checkpoints of a `Team` are damaged, or if only one member keeps computing NaN. Do not use the
+    affected results. Check the hardware and the frogzmq release of the machine that the message names.
     """
 
 

@@ -274,8 +274,8 @@ class Team:
         A local batch can have any size up to `global_batch_size`. A member that is catching up, or has no
         samples in a small step, gets a placeholder batch, usually of one or two samples, that does not count.
 
-        Splitting a batch gives a single process's gradient only if the loss is a plain mean. For class
-        weights, in-batch negatives or BatchNorm, pass `whole_batches=True`.
+        Splitting a batch gives a single process's gradient for a mean over samples and for any one of torch's
+        losses. For in-batch negatives or BatchNorm, pass `whole_batches=True`.
 
         Args:
             dataset: A map-style dataset or an `IterableDataset`, identical on all members. Every member reads
@@ -309,13 +309,13 @@ class Team:
 
         Raises:
             ConfigError: If an argument is invalid or the loop has already finished. Also raised in the loop
-                if a batch gets more than one backward pass, or an optimizer step without one.
+                if the script does something for which a team would differ from a single process.
             Mismatch: In the loop, if this member's model, frozen base, optimizer, dataset, `config` or
                 arguments differ from the team's, or if its checkpoint is from another run.
             RankLost: In the loop, if the team finished while this member was stalled or unreachable.
             DeadlineExceeded: In the loop, if no step completes within the team's `timeout`.
             IntegrityError: In the loop, if all local checkpoints are damaged and no other member has the
-                state.
+                state, or if this member's gradients keep being NaN where those of the others are finite.
 
         Example:
             ```python
@@ -421,19 +421,21 @@ class Team:
     def backward(self, loss: Tensor, weight: float | Tensor | None = None) -> None:
         """Run the backward pass, and average the gradients and the loss over the team.
 
-        Unlike `loss.backward()`, this sets `team.loss`, and it can weight members by tokens instead of
-        samples. If the team has a `GradScaler`, the loss is scaled, unless you have already done so.
+        Unlike `loss.backward()`, this sets `team.loss`, and it accepts a weight. If the team has a
+        `GradScaler`, the loss is scaled, unless you have already done so.
 
-        A gradient that contains NaN or infinity is left out of the step, and its member and samples are
-        logged. With a `GradScaler`, all members skip the step and lower the scale instead.
+        A gradient that contains NaN or infinity is left out of the step, and another member tries its
+        samples. With a `GradScaler`, all members skip the step and lower the scale instead.
 
         Args:
             loss: The mean loss of this member's batch or micro-batch.
             weight: The number of terms that `loss` is the mean of, such as the tokens that are not padding.
-                Defaults to the number of samples. Pass it on all members or on none.
+                Defaults to the denominator of torch's loss function, or else to the number of samples. Pass
+                it on all members or on none.
 
         Raises:
-            ConfigError: If an argument is invalid, or if the current step has already had its backward pass.
+            ConfigError: If an argument is invalid, if the current step has already had its backward pass, or
+                if the loss cannot be recombined from parts of a batch.
 
         Example:
             ```python
@@ -659,8 +661,8 @@ class Team:
     def skipped_indices(self) -> list[int]:
         """The dataset indices that the current step consumed without training on them, across all members.
 
-        These are the samples of skipped batches and of non-finite gradients, and those that crash when they
-        are loaded. Valid after `backward()`.
+        These are the samples of skipped batches, those whose gradient is finite on no member, and those that
+        crash when they are loaded. Valid after `backward()`.
         """
         return self._running.source.indices(self.epoch, self._running.skipped)
 
