@@ -129,13 +129,13 @@ class TeamOptions:
                     f"{self._caller}: The training DataLoader has a custom batch_sampler, whose batches "
                     f"cannot be split. Pass {whole}."
                 )
-            return Division(True, True, idle_advice=f"The batch sampler's batches cannot be split. {advice}.")
+            return Division(True, idle_advice=f"The batch sampler's batches cannot be split. {advice}.")
         advice += f". If the loss is a plain mean, you can pass {split} to {self._caller} instead."
         if self.whole_batches is not None:
-            return Division(self.whole_batches, self.whole_batches, idle_advice=advice)
+            return Division(self.whole_batches, idle_advice=advice)
         if not reason or self.uses_diloco:
             return Division()
-        return Division(True, True, idle_advice=f"Batches are not split because {reason}. {advice}")
+        return Division(True, idle_advice=f"Batches are not split because {reason}. {advice}")
 
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""

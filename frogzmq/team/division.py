@@ -14,9 +14,7 @@ class Division:
     """What ``whole_batches`` means in detail. The integrations pass this in place of a bool.
 
     Attributes:
-        whole: Whether to keep micro-batches whole.
-        is_required: Whether to refuse members with other micro-batches. Otherwise a view with such members
-            splits its batches.
+        whole: Whether to keep micro-batches whole. Members with other micro-batches are then refused.
         allows_idle: Whether the loop can take a step that has no micro-batch.
         announces_idle: Whether the loop gets None before the exchange of such a step. A framework's hooks can
             then change which parameters are trained, as they do on the other members.
@@ -29,7 +27,6 @@ class Division:
     """
 
     whole: bool = False
-    is_required: bool = False
     allows_idle: bool = False
     announces_idle: bool = False
     costs: Indices | None = None
@@ -49,7 +46,7 @@ def as_division(whole_batches: Any, has_micro_batches: bool) -> Division:
         return whole_batches
     if not isinstance(whole_batches, bool):
         raise ConfigError(f"batches(): whole_batches={whole_batches!r} is not allowed. Pass True or False.")
-    return Division(whole_batches, whole_batches, allows_idle=whole_batches and has_micro_batches)
+    return Division(whole_batches, allows_idle=whole_batches and has_micro_batches)
 
 
 @dataclass(frozen=True)

@@ -151,8 +151,8 @@ def leading_term(terms: list[Term]) -> Term:
 def remedy() -> str:
     return (
         f"Pass {option('whole_batches=True')}. If the whole loss is a mean over some number of terms, you "
-        "can pass that number as the weight instead, as in team.backward(loss, weight=(labels != "
-        "-100).sum())."
+        "can pass that number instead, as in backward(loss, weight=(labels != -100).sum()), or as "
+        "Lightning's loss_weight."
     )
 
 

@@ -353,7 +353,7 @@ class Team:
         arguments = {
             "dataset": batcher.source.description,
             "global_batch_size": batcher.batch_size,
-            "whole_batches": whole if division.is_required else "not required",
+            "whole_batches": whole if division.whole else "False",
             "epochs": epochs,
             "steps": steps,
         }

@@ -29,10 +29,7 @@ MOVED_LOGGERS = {
         f"frogzmq.remote.worker.{name}": f"fleet/remote/worker/{name}.py"
         for name in ("job", "main", "poll_thread")
     },
-    **{
-        f"frogzmq.programs.{name}": f"integrations/programs/{name}.py"
-        for name in ("best_model", "training_runs")
-    },
+    "frogzmq.programs.training_runs": "integrations/programs/training_runs.py",
 }
 
 

@@ -260,16 +260,6 @@ def test_members_with_other_micro_batches_are_refused(scripted):
     check_finished(first)
 
 
-def test_members_that_only_prefer_whole_batches_split_while_their_sizes_differ(scripted):
-    script = partial(train, whole_batches=Division(whole=True, allows_idle=True))
-    (first,) = scripted.start(script)
-    scripted.run_to(2)
-    other = scripted.join(partial(script, micro_batch_size=3))
-    scripted.finish()
-    check_finished(first, other)
-    assert [list(map(len, member.notes[-1].computed)) for member in (first, other)] == [[2, 4], [3, 3]]
-
-
 def test_a_checkpoint_from_the_middle_of_a_batch_resumes(scripted, tmp_path):
     splitting = partial(train, whole_batches=False, steps=2, team={"checkpoint": tmp_path})
     a, b = scripted.start(splitting, partial(splitting, team=None))

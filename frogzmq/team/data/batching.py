@@ -77,14 +77,13 @@ class Batcher:
     def describe(self) -> Batching:
         """Return what the other members must know."""
         digest = 0 if self.costs is None else zlib.crc32(self.costs.astype("<i8").tobytes())
-        return Batching(self.micro_batch_size if self.is_whole else 0, self.allows_idle, digest)
+        return Batching(self.allows_idle, digest)
 
     def for_view(self, view: View) -> Batcher:
         """Return a batcher with the features that all members of ``view`` agree on."""
         parts = [member.beat.batching for member in view.members]
         return replace(
             self,
-            is_whole=self.is_whole and len({part.whole_size for part in parts}) == 1,
             allows_idle=all(part.allows_idle for part in parts),
             costs=self.costs if len({part.costs for part in parts}) == 1 else None,
             members=len(parts),

@@ -44,6 +44,7 @@ _QUANTIZED_ADVICE = "if their devices quantize differently, load a model that wa
 _ADVICE = {  # by the last part of a field's name
     FROZEN_MODE: " (pass the same value on all members; load_model() changes its default to verify)",
     PRECISION: " (give all members the same bf16= and fp16=, or the same mixed_precision= or precision=)",
+    "whole_batches": " (use one batch size, or whole_batches=False or --split-batches on all)",
     "enabled": " (in your own loop, to use a GradScaler on only some members, do not pass it to Team)",
 }
 _NUMBER = re.compile(r"\d+")

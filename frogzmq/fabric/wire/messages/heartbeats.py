@@ -87,7 +87,6 @@ class Startup:
 class Batching:
     """How a member's loop lets a step be divided. A view uses each field only if all members agree on it."""
 
-    whole_size: U32 = 0  #: Size of the micro-batches that it keeps whole; 0 if it splits them.
     allows_idle: bool = False  #: Whether its loop can take a step without computing anything.
     costs: U32 = 0  #: Digest of the costs of its samples, such as their tokens; 0 if it knows none.
 

@@ -77,7 +77,7 @@ class SimMember:
         self.id = f"{number:016x}"
         self.who = Identity(peer=PeerId(name_of(host)[:16]), instance=str(number), name=host, endpoints=[])
         startup = Startup(started_at=team.world.now, timeout_s=scenario.timeout_s, machines=scenario.machines)
-        batching = Batching(scenario.whole_size, allows_idle=scenario.whole_size > 0)
+        batching = Batching(allows_idle=scenario.whole_size > 0)
         beat = Heartbeat(id=self.id, pid=number, startup=startup, batching=batching)
         rules = Rules(
             "sim", scenario.is_complete, MachineRange(scenario.majority), may_follow=scenario.follow
