@@ -193,6 +193,14 @@ def test_what_the_loop_creates_for_the_teams_parameters_is_refused_before_a_chec
     assert Checkpoint(tmp_path).load().position.step <= 3
 
 
+def test_a_buffer_that_the_forward_pass_resizes_is_refused(scripted):
+    def grow(team, x):
+        team.model.level = torch.zeros(team.step + 2, dtype=torch.float64)
+
+    for member in scripted.run(partial(train, grow), partial(train, grow)):
+        assert "level was replaced or resized" in member.error
+
+
 def test_diloco_refuses_a_new_layer(scripted):
     def script():
         model, optimizer = make_model()

@@ -202,9 +202,8 @@ class GradientLoop(TrainingLoop):
     def _undo_placeholder_step(self) -> None:
         state, self._before_epoch_end = self._before_epoch_end, None
         if state is not None:
-            gradients = [
-                (weight, weight.grad) for weight in self._model.parameters()
-            ]  # a scaler may need them
+            # Loading clears the gradients, but a scaler may still need them.
+            gradients = [(weight, weight.grad) for weight in self._model.parameters()]
             self._replica.load(state.value, "the state before the epoch's end")
             for weight, gradient in gradients:
                 weight.grad = gradient

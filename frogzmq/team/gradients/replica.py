@@ -107,7 +107,10 @@ class Replica:
 
     def undo_step(self) -> None:
         """Undo the forward passes of a step that gets no result. They may have put NaN into the buffers."""
-        self.set_buffers(self.saved_buffers)
+        pairs = ((buffer, self.saved_buffers[name]) for name, buffer in self.buffers().items())
+        copy_all(
+            (buffer, saved) for buffer, saved in pairs if buffer.shape == saved.shape
+        )  # others are refused
         self.changes.restore()
 
     # -------------------------------------------------------------------------------------- gradients
