@@ -36,7 +36,7 @@ def is_constant_table(key: str) -> bool:
 
 def _layers(model: nn.Module) -> Iterator[tuple[str, Any]]:
     for name, module in model.named_modules(remove_duplicate=False):
-        if is_quantized(module._parameters.get("weight")):
+        if "weight" in module._parameters and is_quantized(module._parameters["weight"]):
             yield f"{name}." if name else "", module
 
 

@@ -43,7 +43,7 @@ class Accumulator:
         weight: The total weight so far. Until ``settle``, it has upper bounds for the weights on a device.
         weightings: How the passes were weighted. It is complete after ``settle``.
         skipped: The samples of the parts that had no backward pass.
-        passes: The number of backward passes so far.
+        passes: The number of backward passes so far, and ``part_passes`` that of the current part.
         is_complete: Whether the gradient has been handed to the optimizer.
     """
 
@@ -67,7 +67,7 @@ class Accumulator:
         self.is_complete = False
         self.part: Spans = []
         self._ended_parts: Spans = []
-        self._part_passes = 0
+        self.part_passes = 0
         self._pass_weight: Tensor | float = 0.0
         self._is_by_samples = False  # the latest pass
         self.weightings: set[Weighting] = set()
@@ -83,7 +83,7 @@ class Accumulator:
     def start_part(self, spans: Spans) -> None:
         self.part = spans
         self.in_part = True
-        self._part_passes = 0
+        self.part_passes = 0
         self._check_not_cleared()
         # A plain backward() cannot be scaled, so the sum so far is converted to the unit of the new part.
         if self._is_by_samples:
@@ -100,7 +100,7 @@ class Accumulator:
         self._ended_parts = union(self._ended_parts + self.part)
         if self.in_pass:
             self._discard()
-        elif not self._part_passes:
+        elif not self.part_passes:
             self.skipped = union(self.skipped + self.part)
 
     def _discard(self) -> None:
@@ -117,10 +117,10 @@ class Accumulator:
         """Record a backward pass, and return the factor for its loss, which has these ``terms``."""
         if self.passes and (Weighting.GIVEN in self.weightings) != (weight is not None):
             raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
-        if not self._part_passes:
+        if not self.part_passes:
             self._check_not_cleared()
         self.passes += 1
-        self._part_passes += 1
+        self.part_passes += 1
         self.in_pass = True
         self._is_by_samples = False
         return self._weigh_by_terms(terms) if weight is None else self._weigh_as_given(weight)
@@ -138,8 +138,6 @@ class Accumulator:
 
     def _weigh_by_terms(self, terms: list[Term]) -> Tensor | float:
         samples = count(self.part)
-        if self._part_passes > 1:  # under no_sync(), the script itself scales each loss by its fraction
-            terms = [*terms, Term()]
         term = leading_term(terms) if self._is_split else Term()
         weight = None if term.size is None else term.weight()
         self._unsettled.append(_ReadLoss(terms, samples, term.size or 0, weight))
@@ -151,7 +149,7 @@ class Accumulator:
         self._convert(samples)
         self._is_by_samples = True
         self.weightings.add(Weighting.SUM if term.is_sum else Weighting.ASSUMED)
-        if self._part_passes == 1:
+        if self.part_passes == 1:
             self.weight += samples
         # The members exchange a sum as a mean. Its result is multiplied by the number of samples.
         self._pass_weight = 1.0 if term.is_sum else samples

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from frogzmq.backend.errors import untraced
 from frogzmq.team.losses import leaves
@@ -30,9 +31,9 @@ def _observe_losses() -> None:
     @wraps(original)
     def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
         hooks = _observers.hooks
-        is_loss = isinstance(tensors, Tensor) and tensors.numel() == 1 and grad_tensors is None
-        if hooks is not None and is_loss and kwargs.get("inputs") is None:
-            tensors = hooks.before_pass(tensors)
+        loss = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
+        if hooks is not None and isinstance(loss, Tensor) and loss.numel() == 1 and grad_tensors is None:
+            tensors = hooks.before_pass(loss, kwargs.get("inputs"))
         original(tensors, grad_tensors, *args, **kwargs)
 
     torch.autograd.backward = backward
@@ -65,9 +66,10 @@ class BackwardHooks:
         _observe_losses()
         _observers.hooks = self
 
-    def before_pass(self, loss: Tensor) -> Tensor:
+    def before_pass(self, loss: Tensor, inputs: object) -> Tensor:
         is_nested = torch._C._current_graph_task_id() != -1
-        if is_nested or not any(id(leaf) in self._ids for leaf in leaves(loss)):
+        reached = leaves(loss) if inputs is None else tree_leaves(inputs)
+        if is_nested or self._ids.isdisjoint(map(id, reached)):
             return loss
         return self._on_start(loss)
 

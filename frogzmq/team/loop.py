@@ -461,9 +461,11 @@ class TrainingLoop(ABC):
         batch, self._batch = self._batch, None
         terms = [losses.Term()]
         if weight is None and loss is not None and self._reads_losses and not self.feed.batcher.is_whole:
-            terms = losses.read_terms(self._loss_scaling.unscaled_node(loss))
-            if not self.syncs:  # the script has split the batch further
-                terms.append(losses.Term())
+            node, accumulator = self._loss_scaling.unscaled_node(loss), self._accumulator
+            if self.syncs and not accumulator.part_passes:
+                terms = losses.read_terms(node, schedule.count(accumulator.part))
+            else:  # under no_sync(), the script has split the batch further, and scales each loss itself
+                terms += losses.read_terms(node)
             if any(term.is_opaque for term in terms) and has_padded_labels(batch):
                 raise ConfigError(
                     "This batch has padded labels, but the loss comes from compiled or custom code, so the "

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Any
 
 import torch
@@ -24,12 +25,14 @@ _SCALING = {"MulBackward0", "MulBackward1", "DivBackward0", "DivBackward1"}
 _LINEAR = {
     f"{name}Backward0" for name in ("Add", "Sub", "Neg", "ToCopy", "Clone", "View", "Squeeze", "Sum", "Mean")
 }
-_ERRORS = {
-    "AbsBackward0",
-    "PowBackward0",
-    "SubBackward0",
-}  # the terms of ``l1_loss``, ``kl_div`` and the like
-_MASKING = {"MulBackward0", "MaskedFillBackward0"}
+
+
+class Scale(IntEnum):
+    """What lies between a sum and the loss. The highest of those on the way applies."""
+
+    NONE = 0
+    CONSTANT = 1
+    AVERAGE = 2  # a division by a multiple of the samples, as in ``sum / len(x)``, or something unknown
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,14 +42,21 @@ class Term:
     Attributes:
         size: The number of values that it is the mean of, including masked ones. None if unknown.
         denominator: What their sum is divided by, if that need not be ``size``.
+        sum_scale: Its scale if it is a sum over the samples, and otherwise ``AVERAGE``.
+        is_handwritten: Whether it is a sum by ``Tensor.sum``, which may also be a penalty on the weights.
         is_opaque: Whether compiled or custom code hides its nodes.
     """
 
     size: int | None = None
     denominator: Tensor | None = None
     class_weights: Tensor | None = None
-    is_sum: bool = False
+    sum_scale: Scale = Scale.AVERAGE
+    is_handwritten: bool = False
     is_opaque: bool = False
+
+    @property
+    def is_sum(self) -> bool:
+        return self.sum_scale < Scale.AVERAGE
 
     def weight(self) -> Tensor | float:
         """Return the term's weight, which is at most ``size``, so that float16 gradients do not overflow."""
@@ -66,29 +76,60 @@ def _inputs(node: Any) -> list[tuple[Any, torch.Size]]:
     return [(child, torch.Size(child._input_metadata[index].shape)) for child, index in edges]
 
 
-def _is_unreduced_loss(node: Any) -> bool:
-    while _kind(node) == "ViewBackward0":
-        node = node.next_functions[0][0]
-    return getattr(node, "_saved_reduction", None) == 0
-
-
-def _is_python_number(operand: Tensor) -> bool:
-    """Autograd saves a number as a 64-bit tensor that, unlike others, does not promote a smaller dtype."""
+def _is_python_number(operand: Any) -> bool:
+    """Autograd may save a number as a 64-bit tensor that, unlike others, does not promote a smaller dtype."""
+    if not isinstance(operand, Tensor):
+        return operand is not None
     smaller = torch.zeros((), dtype=torch.half if operand.is_floating_point() else torch.int8, device="cpu")
     return operand.itemsize == 8 and torch.result_type(operand, smaller) == smaller.dtype
+
+
+def _scale_of(node: Any, samples: int) -> Scale:
+    """Return how a node that multiplies or divides by a constant scales its input."""
+    operand = node._saved_other
+    if not (_is_python_number(operand) and 0 < abs(operand) < math.inf):
+        return Scale.AVERAGE
+    multiple = abs(float(operand) if _kind(node).startswith("Div") else 1 / float(operand)) / samples
+    return Scale.AVERAGE if math.isclose(multiple, round(multiple)) else Scale.CONSTANT
+
+
+def _summed_values(node: Any) -> int | None:
+    """Return how many values a node adds up. None if it is no sum, or may add up means over the samples."""
+    if getattr(node, "_saved_reduction", None) == _SUM:
+        return int(node._saved_target.numel())
+    if _kind(node) != "SumBackward0":
+        return None
+    ((values, shape),) = _inputs(node)
+    for _ in range(3):
+        if _kind(values).startswith(("Mean", "Stack")):
+            return None
+        values = next((child for child, _ in _inputs(values)), values)
+    return shape.numel() if shape else None
 
 
 def _masked_mean(division: Any) -> Term | None:
     """Recognize ``(losses * mask).sum() / mask.sum()``, which label smoothing computes too."""
     total, divisor = (child for child, _ in division.next_functions)
-    if divisor is not None or _kind(total) != "SumBackward0" or _is_python_number(division._saved_other):
-        return None
-    ((values, shape),) = _inputs(total)
-    has_losses = any(_is_unreduced_loss(child) for child, _ in [(values, 0), *values.next_functions])
-    # Any other vector may have a value for each class instead of each sample.
-    if has_losses or _kind(values) == "MaskedFillBackward0" or (_kind(values) in _MASKING and len(shape) > 1):
-        return Term(shape.numel(), _zero_if_empty(division, division._saved_other.reshape(())))
+    if _kind(total) == "NegBackward0":
+        total = total.next_functions[0][0]
+    if (
+        divisor is None
+        and not _is_python_number(division._saved_other)
+        and (size := _summed_values(total)) is not None
+    ):
+        dtype = torch.promote_types(division._input_metadata[0].dtype, torch.float32)
+        return Term(size, _zero_if_empty(division, division._saved_other.reshape(()).to(dtype)))
     return None
+
+
+def _handwritten_sum(node: Any, scale: Scale, samples: int) -> Term:
+    ((values, _),) = _inputs(node)
+    sources = [_kind(child) for child, _ in _inputs(values)]
+    # Weights may add up to 1, unless they are the target probabilities of a cross entropy.
+    is_weighted = _kind(values) in _SCALING and len(sources) == 1 and sources != ["LogSoftmaxBackward0"]
+    if is_weighted and (scale == Scale.NONE or _is_python_number(values._saved_other)):
+        scale = max(scale, _scale_of(values, samples))
+    return Term(sum_scale=scale, is_handwritten=True)
 
 
 def _zero_if_empty(node: Any, denominator: Tensor) -> Tensor:
@@ -97,7 +138,7 @@ def _zero_if_empty(node: Any, denominator: Tensor) -> Tensor:
     return denominator
 
 
-def _own_term(node: Any, *, is_scaled: bool, is_root: bool) -> Term | None:
+def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
     """Return the term that ``node`` computes, or None if its inputs decide."""
     reduction = getattr(node, "_saved_reduction", None)
     if reduction == _MEAN and _kind(node).startswith("NllLoss"):
@@ -108,36 +149,40 @@ def _own_term(node: Any, *, is_scaled: bool, is_root: bool) -> Term | None:
     if reduction == _MEAN:
         return Term(node._saved_self.numel())
     if reduction == _SUM:
-        return Term(is_sum=not is_scaled)  # `sum / len(x)` is a mean
-    if _kind(node) == "SumBackward0" and is_root:  # among other terms, it may be a penalty on the weights
-        ((values, shape),) = _inputs(node)
-        if _is_unreduced_loss(values) or (_kind(values) in _ERRORS and len(shape) > 1):
-            return Term(is_sum=True)
+        return Term(sum_scale=scale)
+    if _summed_values(node) is not None:
+        return _handwritten_sum(node, scale, samples)
+    if _kind(node) == "MeanBackward0" and _kind(node.next_functions[0][0]) in (
+        "IndexBackward0",
+        "MaskedSelectBackward0",
+    ):
+        return Term(_inputs(node)[0][1].numel())  # as in `losses[mask].mean()`
     if _kind(node) == "DivBackward0":
         return _masked_mean(node)
     return Term(is_opaque=True) if isinstance(node, BackwardCFunction) else None
 
 
-def read_terms(root: Any) -> list[Term]:
-    """Return the terms of the loss that the autograd node ``root`` computes."""
+def read_terms(root: Any, samples: int = 1) -> list[Term]:
+    """Return the terms of the loss that the autograd node ``root`` computes from so many samples."""
     terms: list[Term] = []
     seen = set()
-    waiting = [(root, False)] if root is not None else []
+    waiting = [(root, Scale.NONE)] if root is not None else []
     while waiting:
-        node, is_scaled = waiting.pop()
+        node, scale = waiting.pop()
         if node in seen:
             continue
         seen.add(node)
-        if term := _own_term(node, is_scaled=is_scaled, is_root=node is root):
+        if term := _own_term(node, scale, samples):
             terms.append(term)
             continue
         inputs = _inputs(node)
         are_numbers = all(shape.numel() == 1 for _, shape in inputs)
-        adds = are_numbers and _kind(node) in _LINEAR
-        scales = are_numbers and _kind(node) in _SCALING and len(inputs) == 1
-        if not (adds or scales):
+        if are_numbers and _kind(node) in _SCALING and len(inputs) == 1:
+            scale = max(scale, _scale_of(node, samples))
+        elif not (are_numbers and _kind(node) in _LINEAR):
             terms.append(Term())
-        waiting += [(child, is_scaled or not adds) for child, shape in inputs if len(shape) <= 1]
+            scale = Scale.AVERAGE
+        waiting += [(child, scale) for child, shape in inputs if len(shape) <= 1]
     return terms or [Term()]
 
 
@@ -148,23 +193,23 @@ def leading_term(terms: list[Term]) -> Term:
     return Term()
 
 
-def remedy() -> str:
+def remedy(weight: str = "(labels != -100).sum()") -> str:
     return (
-        f"Pass {option('whole_batches=True')}. If the whole loss is a mean over some number of terms, you "
-        "can pass that number instead, as in backward(loss, weight=(labels != -100).sum()), or as "
-        "Lightning's loss_weight."
+        f"Pass {option('whole_batches=True')}, and give each step a micro-batch for every member. If the "
+        "whole loss is a mean with one denominator, you can pass that instead, as in backward(loss, "
+        f"weight={weight}), or as Lightning's loss_weight."
     )
 
 
 def check_terms(terms: list[Term], samples: int) -> None:
     """Raise ``ConfigError`` if no single weight fits all terms. This waits for their device."""
-    if len(terms) == 1:
+    if len(terms) == 1 and terms[0].sum_scale != Scale.CONSTANT:
         return
-    if any(term.is_sum for term in terms):
+    if all(term.is_sum for term in terms) or any(term.is_sum and not term.is_handwritten for term in terms):
         raise ConfigError(
-            "The loss adds a summed loss to other terms, so the team cannot recombine it from parts of a "
-            "batch. Make it a mean, by dividing it by the number of samples. If it is one already, pass that "
-            "number, as in team.backward(loss, weight=len(x))."
+            "The loss has a sum with a factor or with other terms, so the team cannot recombine it from "
+            "parts of a batch. Make it a mean by dividing by len(x), which also scales the gradient. If it "
+            "is a mean already, pass its denominator, as in backward(loss, weight=len(x))."
         )
     denominators = [None if term.denominator is None else float(term.denominator) for term in terms]
     has_class_weights = any(term.class_weights is not None for term in terms)
@@ -177,10 +222,12 @@ def check_terms(terms: list[Term], samples: int) -> None:
             return
     for term, denominator in zip(terms, denominators, strict=True):
         if term.class_weights is not None or denominator not in (None, term.size, samples):
-            cause = "padding or a mask" if term.class_weights is None else "class weights"
+            cause, advice = "padding or a mask", remedy()
+            if term.class_weights is not None:
+                cause, advice = "class weights", remedy("class_weights[labels].sum()")
             raise ConfigError(
                 f"The loss combines a mean that has {cause} with other terms, so the team cannot recombine "
-                f"it from parts of a batch. {remedy()}"
+                f"it from parts of a batch. {advice}"
             )
 
 

@@ -30,5 +30,4 @@ def train(directory):
 def test_a_stock_trainer_is_pointed_to_the_integration(members, tmp_path):
     (member,) = members.start(partial(train, tmp_path))
     members.finish()
-    assert member.error is None, member.log
-    assert "With team.batches() as its loader" in member.log
+    assert "With team.batches() as its loader" in member.error

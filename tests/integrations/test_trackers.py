@@ -79,6 +79,7 @@ def with_lightning(hook=id, steps=STEPS, logger=None, watch=False, **options):
             return learner.optimizer
 
     learner, module, strategy = Learner(), Module(), TeamStrategy(**options)
+    del learner.scheduler  # which Lightning does not get
     module.model = learner.model
     loggers = [logger or pl.loggers.WandbLogger(), pl.loggers.TensorBoardLogger("out")]
     if watch:

@@ -201,6 +201,57 @@ def test_a_buffer_that_the_forward_pass_resizes_is_refused(scripted):
         assert "level was replaced or resized" in member.error
 
 
+def test_the_end_of_an_epoch_cannot_be_read_before_the_backward_pass(scripted):
+    (member,) = scripted.run(partial(train, lambda team, x: team.is_epoch_end))
+    assert "only after the backward pass" in member.error
+
+
+def test_a_member_that_has_diverged_by_the_last_step_gets_the_teams_weights(scripted):
+    def spoil(team, x):
+        if team.step == 4:
+            team.model[0].weight.data.add_(1)
+
+    first, second = scripted.run(partial(train, steps=7), partial(train, after=spoil, steps=7))
+    assert f"The parameters of {second} differ" in first.log
+    assert first.value["0.weight"].abs().max() < 1
+    torch.testing.assert_close(second.value, first.value)
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Nests its state dict, as some implementations of Lookahead do."""
+
+    def __init__(self, inner):
+        vars(self).update(inner=inner, param_groups=inner.param_groups, defaults=inner.defaults, state={})
+
+    def state_dict(self):
+        return {"inner": self.inner.state_dict()}
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state["inner"])
+        self.param_groups = self.inner.param_groups
+
+
+def train_unusual_parts():
+    model, optimizer = make_model()
+    model[0] = torch.jit.script(model[0])
+    team = Team(model, Wrapper(optimizer))
+    for x in team.batches(X, 12, steps=8):
+        team.backward(model(x).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.state_dict()
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_a_member_joins_with_torchscript_and_a_wrapped_optimizer(scripted):
+    (alone,) = scripted.run(partial(train, steps=8))
+    scripted.start(train_unusual_parts)
+    scripted.run_to(3)
+    late = scripted.join(train_unusual_parts)
+    scripted.finish()
+    torch.testing.assert_close(late.value, alone.value)
+
+
 def test_diloco_refuses_a_new_layer(scripted):
     def script():
         model, optimizer = make_model()
@@ -224,7 +275,7 @@ def test_a_loop_that_accepts_no_batch_cannot_end_its_epoch(scripted):
                 note(team.is_epoch_end)
 
     (member,) = scripted.run(script)
-    assert "skipped the last batch of epoch 0" in member.error
+    assert "skips the last step of epoch 0" in member.error
 
 
 def train_with_a_bad_row(is_broken):

@@ -49,6 +49,13 @@ RECOMBINED = {
     "a summed bce": lambda out, i: F.binary_cross_entropy_with_logits(out, TARGETS[i], reduction="sum"),
     "a summed l1": lambda out, i: F.l1_loss(out, TARGETS[i], reduction="sum"),
     "a sum by hand": lambda out, i: F.mse_loss(out, TARGETS[i], reduction="none").sum(),
+    "summed probabilities": lambda out, i: F.cross_entropy(out, TARGETS[i], reduction="sum"),
+    "a summed vector": lambda out, i: -out.log_softmax(1).gather(1, LABELS[i, None]).squeeze(1).sum(),
+    "a sum over a count": lambda out, i: padded(out, i, reduction="sum") / (TOKENS[i] != 0).sum(),
+    "a flat mask": lambda out, i: -(out.flatten().tanh() * MASK[i].flatten()).sum() / MASK[i].sum(),
+    "a selected mean": lambda out, i: out.square()[MASK[i]].mean(),
+    "normalized weights": lambda out, i: (out.square().sum(1) * (X.new_ones(len(i)) / len(i))).sum(),
+    "a scaled sum over len": lambda out, i: 0.3 * out.square().sum() * (1 / len(i)),
     "a sum over len": lambda out, i: weighted(out, i, reduction="sum") / len(i),
     "a sum over classes": lambda out, i: (out.square().mean(0) * CLASS_WEIGHTS).sum() / CLASS_WEIGHTS.sum(),
     "plain means": lambda out, i: torch.stack([F.cross_entropy(out, LABELS[i]), out.abs().mean()]).mean(),
@@ -56,7 +63,11 @@ RECOMBINED = {
 REFUSED = {
     "class weights": lambda out, i: weighted(out, i) + out.square().mean(),
     "padding or a mask": lambda out, i: torch.stack([padded(out, i), F.mse_loss(out, TARGETS[i])]).sum(),
-    "summed loss": lambda out, i: F.mse_loss(out, TARGETS[i], reduction="sum") - 0.5 * out.exp().sum(),
+    "a sum with a factor": lambda out, i: 0.5 * F.mse_loss(out, TARGETS[i], reduction="sum"),
+    "dividing by len(x)": lambda out, i: out.square().sum() - 0.5 * out.exp().sum(),
+    "or with other terms": lambda out, i: (
+        F.mse_loss(out, TARGETS[i], reduction="sum") - 0.5 * out.exp().sum()
+    ),
 }
 
 
@@ -74,7 +85,8 @@ def train(loss_of, *, is_plain=False, micro_batch_size=3, uses_diloco=False, **o
     for step in team.batches(range(24), 12, shuffle=False, micro_batch_size=micro_batch_size, **options):
         for i in step if micro_batch_size else [step]:
             loss = loss_of(model(X[i]), i)
-            loss.backward() if is_plain else team.backward(loss)
+            inputs = list(model.parameters()) if team.step else None
+            loss.backward(inputs=inputs) if is_plain else team.backward(loss)
         note((team.global_indices, model.weight.grad.clone(), None if is_plain else team.loss))
         model.zero_grad()
 

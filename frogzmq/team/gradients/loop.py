@@ -98,6 +98,10 @@ class GradientLoop(TrainingLoop):
         self._asks_for_epoch_end = True
         if not self._awaits_backward:
             self._undo_placeholder_step()
+        elif self.plan.state.is_handwritten:
+            raise ConfigError(
+                "team.is_epoch_end is known only after the backward pass. Read it at the end of the step."
+            )
         return self.position.epoch > self._began.epoch
 
     @property
@@ -194,9 +198,9 @@ class GradientLoop(TrainingLoop):
         self._before_epoch_end = None
         if self._asks_for_epoch_end:
             raise ConfigError(
-                f"The loop skipped the last batch of epoch {self.epoch}, and there is no other that it "
-                "accepts, so its code under `if team.is_epoch_end:` cannot run. Instead of `continue`, call "
-                "team.backward(loss, weight=0) for such a batch, and weight=len(batch) for the others."
+                f"The loop skips the last step of epoch {self.epoch} whichever batch it gets, so its code "
+                "under `if team.is_epoch_end:` cannot run. Instead of `continue`, call team.backward(loss, "
+                "weight=0) in that step, and pass the number of samples as the weight in the others."
             )
 
     def _undo_placeholder_step(self) -> None:
@@ -301,12 +305,11 @@ class GradientLoop(TrainingLoop):
     # ---------------------------------------------------------------------------------- in the backward
     def _check_backward_allowed(self) -> None:
         if self.is_running and not self._awaits_backward:
-            advice = (
-                "Sum the losses and call it once, or run all calls but the last under `with team.no_sync():`."
-            )
+            advice = "Sum the losses and call it once, or run all calls but the last under team.no_sync()."
             raise ConfigError(
                 f"backward() was called a second time in step {self.step}. "
-                + (ALTERNATING_ADVICE if self._has_updated else advice)
+                f"{ALTERNATING_ADVICE if self._has_updated else advice} For a gradient that no optimizer "
+                "uses, as for an adversarial input, call torch.autograd.grad()."
             )
         super()._check_backward_allowed()
 
@@ -490,7 +493,7 @@ class GradientLoop(TrainingLoop):
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
         ends = [position.pool[-1][0], *(end for spans in steps.assigned for _, end in spans)]
         contributed = self._contributed(skipped)
-        has_probe = after.step % PROBE_INTERVAL_STEPS == 0
+        has_probe = after.step % PROBE_INTERVAL_STEPS == 0 or self._is_complete(after)
         probe = self._replica.probe() if has_probe else Probe([], [])
         fields = {
             "check": check,

@@ -123,7 +123,7 @@ class SharedState:
                 raise ConfigError(
                     f"Team: The optimizer's {type(scheduler).__name__} was not passed to the team, so a "
                     "member that joins or resumes would have the wrong learning rate. Create it before the "
-                    "Team and pass it, as in Team(model, optimizer, scheduler)."
+                    "Team and pass it, as in Team(model, optimizer, scheduler). If it is unused, delete it."
                 )
 
     def _load_own_model(self, saved: dict[str, Any]) -> None:
@@ -277,7 +277,7 @@ class SharedState:
             for name in [name for name in order if name in state]:
                 part = self.parts[name]
                 with _reporting_mismatch(source, part_label(name, self._classes)):
-                    if name in self._setups:
+                    if name in self._setups and "param_groups" in state[name]:  # a wrapper may nest them
                         load_optimizer(part, state[name], self._saved_groups(name, state))
                     elif isinstance(part, LRScheduler):
                         self._match_functions(name, state, source)
