@@ -213,3 +213,30 @@ def run_out_of_memory():
 def test_a_plain_loop_that_runs_out_of_memory_gets_the_remedy(members):
     results(members, run_out_of_memory)
     assert "Pass a smaller micro_batch_size to team.batches(). Do that on this machine." in members.all[0].log
+
+
+def train_with_class_weights():
+    """Return the number of waits between each loss and its backward pass."""
+    run, labels, class_weights = Run(), torch.arange(64) % 16, 1 + torch.arange(16.0)
+    waits, early, count_wait = [], [], device._count_wait
+    device._count_wait = lambda: (waits.append(1), count_wait())
+
+    def loss(model, indices):
+        where = model[0].weight.device
+        logits = run.forward(model, ROWS[indices].to(where))
+        return nn.functional.cross_entropy(logits, labels[indices].to(where), class_weights.to(where))
+
+    def backward(step, indices):
+        value = loss(run.model, indices)
+        waits.clear()
+        value.register_hook(lambda _: early.append(len(waits)))
+        run.team.backward(value)
+
+    run.loss = loss
+    run.train(backward, steps=4)
+    return early
+
+
+def test_a_denominator_stays_on_the_device_until_the_backward_pass_has_ended(members):
+    for early in results(members, train_with_class_weights, train_with_class_weights):
+        assert set(early) == {0}

@@ -30,7 +30,7 @@ from frogzmq.team.state.layout import Buffer, persistent_buffers
 from frogzmq.team.state.shared import SharedState
 
 FULL_CHECKS = 2  # in this many first steps of a member, the values of all tensors are summed
-FULL_CHECK_INTERVAL_STEPS = 100
+FULL_CHECK_INTERVAL_STEPS = 200
 MAX_COMPARED = 32  # tensors in a step
 CHANGE_TOLERANCE = 0.01  # the fraction by which two members' changes may differ
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
@@ -62,7 +62,9 @@ def _norm(tensor: Tensor) -> Tensor:
 
 
 def _numbers(values: dict[str, Tensor]) -> dict[str, float]:
-    return {name: value.item() for name, value in host_copies(values).items()}
+    """Read the values, with one wait for each accelerator."""
+    moved = host_copies({name: value for name, value in values.items() if not value.is_cpu})
+    return {name: value.item() for name, value in (values | moved).items()}
 
 
 def sample_dependence(name: str, *, is_buffer: bool) -> str:

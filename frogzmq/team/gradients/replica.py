@@ -57,6 +57,7 @@ class Replica:
         self.changes = EarlyChanges(state, broadcast_buffers)
         self._is_quantized = quantized
         self._max_bucket_bytes = 0
+        self._has_slow_link = False
         self._state = state
         self._use_script_settings = use_script_settings
         self._model = model = state.model
@@ -84,7 +85,7 @@ class Replica:
             {key: saved for key, saved in self.changes.saved.items() if key in state["model"]}
         )
         # The script may have added parameters to the optimizer since, and the state has that group.
-        trainable = self._saved_trainable | set(self._state.optimized())
+        trainable = {*self._saved_trainable, *self._state.optimized()}
         state[REQUIRES_GRAD_KEY] = [name for name, weight in self.parameters.items() if weight in trainable]
         return state
 
@@ -101,7 +102,7 @@ class Replica:
         return {name: self._model.get_buffer(name) for name in self._buffer_names}
 
     def start_step(self) -> None:
-        self._saved_trainable = {weight for weight in self.parameters.values() if weight.requires_grad}
+        self._saved_trainable = [weight for weight in self.parameters.values() if weight.requires_grad]
         self.saved_buffers = {name: buffer.detach().clone() for name, buffer in self.buffers().items()}
         self.changes.start_step()
 
@@ -117,6 +118,9 @@ class Replica:
     def refresh(self, *, has_slow_link: bool = False) -> None:
         """Rebuild the buckets if parameters were frozen or unfrozen, or if another size suits the links."""
         trainable = [name for name, parameter in self.parameters.items() if parameter.requires_grad]
+        if (trainable, has_slow_link) == (self.trainable, self._has_slow_link):
+            return
+        self._has_slow_link = has_slow_link
         min_bytes = SLOW_LINK_BUCKET_BYTES if has_slow_link else MIN_BUCKET_BYTES
         total_bytes = sum(self.parameters[name].nbytes for name in trainable)
         # Quantized buckets are sent one by one after the backward pass, so small ones would add round trips.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
+from operator import is_
 from typing import NamedTuple
 
 from torch import Size, Tensor, nn
@@ -59,13 +60,15 @@ class Layout:
         self._filled_tables = [
             table for module in self._modules for table in (module._modules, module._parameters) if table
         ]
+        self._members = gc.get_referents(*self._filled_tables)
         self._with_buffers = [module for module in self._modules if module._buffers]
         self._known = self._fingerprint()
 
     def _fingerprint(self) -> tuple[object, ...]:
+        members = gc.get_referents(*self._filled_tables)  # the fastest way to their values
         return (
             any(self._empty_tables),
-            list(map(id, gc.get_referents(*self._filled_tables))),  # the fastest way to their values
+            len(members) == len(self._members) and all(map(is_, members, self._members)),
             list(map(Tensor.numel, self._parameters)),
             [(key, tensor.shape) for module in self._with_buffers for key, tensor in _buffers_of(module)],
         )
