@@ -111,7 +111,8 @@ def train(kind, exchange=None, has_own_backward=False):
     run = Run(kind, exchange=exchange)
     run.tolerance = 1e-2 if exchange else 1e-5
     with device.on_side_stream(run.where):
-        return run.train(own_backward if has_own_backward else None)[-1], run.gradient
+        # The first and last steps have further checks.
+        return run.train(own_backward if has_own_backward else None, steps=4)[2], run.gradient
 
 
 @pytest.mark.parametrize(("exchange", "has_own_backward"), [(None, False), ("bf16", True)])
