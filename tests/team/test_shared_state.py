@@ -240,9 +240,8 @@ def test_settings_that_exceed_a_heartbeat_raise_no_false_alarm():
     assert "config.file189" not in ours.settings
     assert setups.differences(ours, setup(config, whole_batches="False", nnodes="1:4")) == []
     assert setups.differences(ours, setup(config, whole_batches="False", from_a_later_torch="1")) == []
-    assert setups.differences(ours, setup(config, whole_batches="True")) == [
-        "whole_batches is False here, but True there"
-    ]
+    (difference,) = setups.differences(ours, setup(config, whole_batches="True"))
+    assert difference.startswith("whole_batches is False here, but True there (use one batch size")
     assert setups.differences(ours, setup(config | {"file189": ""}, nnodes="1:4"))
 
 
