@@ -493,6 +493,7 @@ class GradientLoop(TrainingLoop):
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
         ends = [position.pool[-1][0], *(end for spans in steps.assigned for _, end in spans)]
         contributed = self._contributed(skipped)
+        exchange = self._start_exchange(skipped)  # first, because it updates what the probe covers
         has_probe = after.step % PROBE_INTERVAL_STEPS == 0 or self._is_complete(after)
         probe = self._replica.probe() if has_probe else Probe([], [])
         fields = {
@@ -515,7 +516,7 @@ class GradientLoop(TrainingLoop):
             "uplink": self.member.uplink,
             "may_follow": self.member.may_follow,
         }
-        exchanged = self._start_exchange(skipped).finish(
+        exchanged = exchange.finish(
             steps.gatherers[has_probe], fields, self._unit(skipped), self.member.is_alone()
         )
         if not self._checks.agree(steps, exchanged.reports):
