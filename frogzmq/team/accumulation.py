@@ -24,7 +24,7 @@ def scale_gradients(model: nn.Module, factor: float) -> None:
 
 
 class _ReadLoss(NamedTuple):
-    """A pass without a given weight. ``size`` stands in for its ``weight``, which is None for the samples."""
+    """A pass that its loss weights. ``size`` stands in for ``weight``, which is None for the samples."""
 
     terms: list[Term]
     samples: int
@@ -37,7 +37,7 @@ class Accumulator:
 
     The total weight is known only after the last part. Until then, ``.grad`` holds the weighted sum divided
     by ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
-    Unless the batch ``is_split``, a loss without a given weight is weighted by its samples.
+    Unless the batch ``is_split``, a loss without an explicit weight is weighted by its samples.
 
     Attributes:
         weight: The total weight so far. Until ``settle``, it has upper bounds for the weights on a device.
@@ -115,7 +115,7 @@ class Accumulator:
 
     def start_pass(self, weight: float | None, terms: list[Term]) -> Tensor | float:
         """Record a backward pass, and return the factor for its loss, which has these ``terms``."""
-        if self.passes and (Weighting.GIVEN in self.weightings) != (weight is not None):
+        if self.passes and (Weighting.EXPLICIT in self.weightings) != (weight is not None):
             raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
         if not self.part_passes:
             self._check_not_cleared()
@@ -123,15 +123,15 @@ class Accumulator:
         self.part_passes += 1
         self.in_pass = True
         self._is_by_samples = False
-        return self._weigh_by_terms(terms) if weight is None else self._weigh_as_given(weight)
+        return self._weigh_by_terms(terms) if weight is None else self._weigh_explicitly(weight)
 
-    def _weigh_as_given(self, weight: float) -> float:
+    def _weigh_explicitly(self, weight: float) -> float:
         samples = count(self.part)
         if weight and not self.unit:
             # An estimate of the total keeps the factors below 1, so that float16 gradients do not overflow.
             estimate = self._samples * max(weight / samples, self._weight_per_sample)
             self.unit = weight if samples == self._samples else estimate
-        self.weightings.add(Weighting.GIVEN)
+        self.weightings.add(Weighting.EXPLICIT)
         self.weight += weight
         self._pass_weight = weight
         return weight / self.unit if weight else 0.0

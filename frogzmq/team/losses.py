@@ -236,7 +236,7 @@ def weighting_problem(weightings: Set[Weighting]) -> str:
     even = Weighting.EVEN
     if len(weightings) <= 1 or weightings in ({even, Weighting.ASSUMED}, {even, Weighting.UNEVEN}):
         return ""
-    if Weighting.GIVEN in weightings:
+    if Weighting.EXPLICIT in weightings:
         return "Pass weight= to team.backward() on all members, or on none."
     return (
         f"The parts of a batch have different kinds of losses, so the team cannot recombine them. {remedy()}"

@@ -84,7 +84,7 @@ class LossScaling:
 
     @property
     def is_unshared(self) -> bool:
-        """Whether the script has used a scaler of its own, whose overflows are no sign of a fault."""
+        """Whether the script has used an unshared scaler, whose overflows are no sign of a fault."""
         return self._stepping is not None or bool(self._used)
 
     def unshared_scale(self) -> float:

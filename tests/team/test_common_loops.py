@@ -1,7 +1,7 @@
 """Common hand-written loops either equal one stock process, or are refused before they do damage.
 
-Each row of ``TABLE`` runs alone, and in one run with joins, a death and a resume. With ``--exhaustive``, each
-of those events also has a run of its own. The oracle is the nested PyTorch loop on the batches that the team
+Each row of ``TABLE`` runs alone, and in one run with joins, a failure and a resume. With ``--exhaustive``,
+each of those also has a separate run. The oracle is the nested PyTorch loop on the batches that the team
 has trained on. To add a row, write a recipe in ``support.team.recipes``.
 """
 

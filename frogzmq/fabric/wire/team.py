@@ -215,7 +215,7 @@ class Weighting(IntEnum):
     EVEN = 1  #: It is the denominator of the loss's mean, and equals the number of samples.
     UNEVEN = 2  #: It is any other denominator.
     SUM = 3  #: It is the number of samples, and the loss is a sum.
-    GIVEN = 4  #: The script has passed it.
+    EXPLICIT = 4  #: The script has passed it.
 
 
 class Change(NamedTuple):

@@ -7,6 +7,7 @@ import operator
 import random
 import sys
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import chain, islice
@@ -96,7 +97,7 @@ class ShuffledOrder(SampleOrder):
         return _Epoch(np.random.RandomState([self._seed % (1 << 32), epoch]).permutation(self.length))
 
 
-class _ScriptOrder(ShuffledOrder):
+class _ScriptOrder(ShuffledOrder, ABC):
     """An order from the user's sampler, whose generators are seeded from the seed and the epoch.
 
     The sampler may keep state, so every member draws each epoch once, in sequence. An epoch that has left
@@ -128,8 +129,9 @@ class _ScriptOrder(ShuffledOrder):
     def _draw(self, epoch: int) -> _Epoch:
         return self._draw_from(self._sampler, epoch)
 
+    @abstractmethod
     def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
-        raise NotImplementedError
+        """Return the order that ``sampler``, which is the script's or a copy, yields in ``epoch``."""
 
 
 class SamplerOrder(_ScriptOrder):

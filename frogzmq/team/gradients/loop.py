@@ -532,8 +532,8 @@ class GradientLoop(TrainingLoop):
         digest = self._checks.order_digest(position.epoch, max(ends)) if is_known else None
         after = after.model_copy(update={"stream_digest": digest})
         if result["loss"] is not None:
-            is_given = any(Weighting.GIVEN in report.weightings for report in exchanged.reports)
-            weight = exchanged.weight if is_given else sum(map(count, result["counted"].values()))
+            is_explicit = any(Weighting.EXPLICIT in report.weightings for report in exchanged.reports)
+            weight = exchanged.weight if is_explicit else sum(map(count, result["counted"].values()))
             after = schedule.add_loss(after, position.epoch, result["loss"], weight)
         if self.plan.division.estimates_speedup:
             work = [steps.batcher.cost(position.epoch, spans) for spans in steps.assigned]
