@@ -29,6 +29,10 @@ checkpoint = frogzmq.Checkpoint("checkpoint", steps=4)
 team = frogzmq.Team(model, optimizer, checkpoint=checkpoint, resume=os.environ.get("RESUME"))
 bar = tqdm(team.batches(torch.ones(40, 1), global_batch_size=4))
 for x in bar:
+    if team.step == 6 and case == "first":
+        checkpoint.wait()
+        pathlib.Path("training").touch()
+        wait_for(lambda: len(team._loop.member.active_members()) == 2)  # the other one has the state
     team.backward(-model(x).mean())
     optimizer.step()
     optimizer.zero_grad()
@@ -36,10 +40,6 @@ for x in bar:
         break
     if team.step == 6 and case == "typo":
         {}["typo"]
-    if team.step == 6 and case == "first":
-        checkpoint.wait()
-        pathlib.Path("training").touch()
-        wait_for(lambda: len(team._loop.member._machine.roster.present()))
 print(f"weight {model.weight.item():.0f}")
 if case == "first":
     wait_for(pathlib.Path("fail").exists)
@@ -55,6 +55,7 @@ def start(peer, tmp_path):
 
     def start(case, **variables):
         env = os.environ | {"FROGZMQ_RUNTIME_DIR": str(peer.runtime_dir), "CASE": case, **variables}
+        env["OMP_NUM_THREADS"] = "1"
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         processes.append(subprocess.Popen([sys.executable, "train.py"], cwd=tmp_path, env=env, **pipes))
         return processes[-1]
