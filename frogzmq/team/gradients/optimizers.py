@@ -22,9 +22,8 @@ from frogzmq.team.state.groups import parameters_of
 from frogzmq.team.state.preflight import ids_within, instances_of
 from frogzmq.team.state.shared import SharedState
 
-SEARCHED_STEPS = (
-    2  # in this many first steps, the loss's graph is searched even if no other optimizer has run
-)
+# In this many first steps, the loss's graph is searched even if no other optimizer has run.
+SEARCHED_STEPS = 2
 ALTERNATING_ADVICE = (
     "A Team takes one gradient for each batch, so it cannot train a GAN or use LBFGS. For those, use "
     "DistributedDataParallel with `frogzmq run --as-backend`."

@@ -109,9 +109,8 @@ class Replica:
     def undo_step(self) -> None:
         """Undo the forward passes of a step that gets no result. They may have put NaN into the buffers."""
         pairs = ((buffer, self.saved_buffers[name]) for name, buffer in self.buffers().items())
-        copy_all(
-            (buffer, saved) for buffer, saved in pairs if buffer.shape == saved.shape
-        )  # others are refused
+        # A buffer that was resized is refused before the next step.
+        copy_all((buffer, saved) for buffer, saved in pairs if buffer.shape == saved.shape)
         self.changes.restore()
 
     # -------------------------------------------------------------------------------------- gradients
