@@ -32,8 +32,15 @@ def _observe_losses() -> None:
     def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
         hooks = _observers.hooks
         loss = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
-        if hooks is not None and isinstance(loss, Tensor) and loss.numel() == 1 and grad_tensors is None:
-            tensors = hooks.before_pass(loss, kwargs.get("inputs"))
+        if hooks is not None and isinstance(loss, Tensor):
+            if (
+                isinstance(grad_tensors, Tensor)
+                and loss.ndim == 1
+                and grad_tensors.equal(torch.ones_like(loss))
+            ):
+                loss, grad_tensors = loss.sum(), None
+            if loss.numel() == 1 and grad_tensors is None:
+                tensors = hooks.before_pass(loss, kwargs.get("inputs"))
         original(tensors, grad_tensors, *args, **kwargs)
 
     torch.autograd.backward = backward

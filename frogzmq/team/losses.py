@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any
 
@@ -22,6 +22,8 @@ from frogzmq.fabric.wire.team import Weighting
 
 _MEAN, _SUM = 1, 2  # the values of torch's ``Reduction``
 _SCALING = {"MulBackward0", "MulBackward1", "DivBackward0", "DivBackward1"}
+_SELECTIONS = {"IndexBackward0", "MaskedSelectBackward0"}
+_SELECTION_DEPTH = 8  # the nodes that are searched between a mean and the selection of its values
 _LINEAR = {
     f"{name}Backward0" for name in ("Add", "Sub", "Neg", "ToCopy", "Clone", "View", "Squeeze", "Sum", "Mean")
 }
@@ -45,6 +47,7 @@ class Term:
         sum_scale: Its scale if it is a sum over the samples, and otherwise ``AVERAGE``.
         is_handwritten: Whether it is a sum by ``Tensor.sum``, which may also be a penalty on the weights.
         is_opaque: Whether compiled or custom code hides its nodes.
+        is_ragged: Whether its values were selected, and are not equally many for each sample.
     """
 
     size: int | None = None
@@ -53,6 +56,7 @@ class Term:
     sum_scale: Scale = Scale.AVERAGE
     is_handwritten: bool = False
     is_opaque: bool = False
+    is_ragged: bool = False
 
     @property
     def is_sum(self) -> bool:
@@ -71,9 +75,11 @@ def _kind(node: Any) -> str:
 
 
 def _inputs(node: Any) -> list[tuple[Any, torch.Size]]:
-    """Return the nodes that computed a node's inputs, and the shapes of those."""
-    edges = [(child, index) for child, index in node.next_functions if child is not None]
-    return [(child, torch.Size(child._input_metadata[index].shape)) for child, index in edges]
+    """Return the nodes that computed a node's inputs, and the shapes of those. A nested tensor has none."""
+    edges = [
+        (child, child._input_metadata[index]) for child, index in node.next_functions if child is not None
+    ]
+    return [(child, torch.Size(() if info.is_nested_tensor else info.shape)) for child, info in edges]
 
 
 def _is_python_number(operand: Any) -> bool:
@@ -138,6 +144,25 @@ def _zero_if_empty(node: Any, denominator: Tensor) -> Tensor:
     return denominator
 
 
+def _rows_before_selection(mean: Any) -> int:
+    """Return ``len(output)`` for a mean such as ``(output[mask] - y[mask]).abs().mean()``, or else 0."""
+    node, shape = _inputs(mean)[0]
+    for _ in range(_SELECTION_DEPTH):
+        inputs = [(child, other) for child, other in _inputs(node) if _kind(child) != "AccumulateGrad"]
+        if _kind(node) in _SELECTIONS and inputs:
+            return math.prod(inputs[0][1][:1])
+        node = next((child for child, other in inputs if other[:1] == shape[:1]), None)
+        if node is None:
+            break
+    return 0
+
+
+def _mean(node: Any, size: int, samples: int) -> Term:
+    rows = _rows_before_selection(node) if size % samples else 0
+    # Other rows are not those of the samples, as in a penalty on the off-diagonal values of `w @ w.T`.
+    return Term(size, is_ragged=rows > 0 and rows % samples == 0)
+
+
 def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
     """Return the term that ``node`` computes, or None if its inputs decide."""
     reduction = getattr(node, "_saved_reduction", None)
@@ -145,18 +170,16 @@ def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
         denominator, class_weights = node._saved_total_weight, node._saved_weight
         if class_weights is not None:
             _zero_if_empty(node, denominator)
-        return Term(node._saved_target.numel(), denominator, class_weights)
+        term = _mean(node, node._saved_target.numel(), samples)
+        return replace(term, denominator=denominator, class_weights=class_weights)
     if reduction == _MEAN:
-        return Term(node._saved_self.numel())
+        return _mean(node, node._saved_self.numel(), samples)
     if reduction == _SUM:
         return Term(sum_scale=scale)
     if _summed_values(node) is not None:
         return _handwritten_sum(node, scale, samples)
-    if _kind(node) == "MeanBackward0" and _kind(node.next_functions[0][0]) in (
-        "IndexBackward0",
-        "MaskedSelectBackward0",
-    ):
-        return Term(_inputs(node)[0][1].numel())  # as in `losses[mask].mean()`
+    if _kind(node) == "MeanBackward0" and _rows_before_selection(node):
+        return _mean(node, _inputs(node)[0][1].numel(), samples)
     if _kind(node) == "DivBackward0":
         return _masked_mean(node)
     return Term(is_opaque=True) if isinstance(node, BackwardCFunction) else None
@@ -221,7 +244,7 @@ def check_terms(terms: list[Term], samples: int) -> None:
         if all(other is not None and math.isclose(other, first, rel_tol=tolerance) for other in denominators):
             return
     for term, denominator in zip(terms, denominators, strict=True):
-        if term.class_weights is not None or denominator not in (None, term.size, samples):
+        if term.class_weights is not None or term.is_ragged or denominator not in (None, term.size, samples):
             cause, advice = "padding or a mask", remedy()
             if term.class_weights is not None:
                 cause, advice = "class weights", remedy("class_weights[labels].sum()")

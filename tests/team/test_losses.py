@@ -12,6 +12,7 @@ from torch.nn import functional as F
 
 from frogzmq import Team
 from frogzmq.diloco import DiLoCo
+from frogzmq.team.losses import read_terms
 
 DRAW = torch.Generator().manual_seed(0)
 X = torch.randn(24, 4, dtype=torch.float64, generator=DRAW)
@@ -30,6 +31,16 @@ def padded(out, i, **options):
 
 def weighted(out, i, **options):
     return F.cross_entropy(out, LABELS[i], CLASS_WEIGHTS, **options)
+
+
+def selected_labels(out, i):
+    is_labeled = TOKENS[i, 0] > 0
+    return F.cross_entropy(out[is_labeled].tanh(), LABELS[i][is_labeled])
+
+
+def orthogonality():
+    weights = X[:7].clone().requires_grad_()
+    return (weights @ weights.T)[~torch.eye(7, dtype=torch.bool)].square().mean()
 
 
 RECOMBINED = {
@@ -54,6 +65,15 @@ RECOMBINED = {
     "a sum over a count": lambda out, i: padded(out, i, reduction="sum") / (TOKENS[i] != 0).sum(),
     "a flat mask": lambda out, i: -(out.flatten().tanh() * MASK[i].flatten()).sum() / MASK[i].sum(),
     "a selected mean": lambda out, i: out.square()[MASK[i]].mean(),
+    "an error of selected values": lambda out, i: (out[MASK[i]] - TARGETS[i][MASK[i]]).square().mean(),
+    "errors of selected rows": lambda out, i: out[LABELS[i] > 1].square().sum(1).sqrt().mean(),
+    "equally many selected values": lambda out, i: (
+        out.flatten()[torch.arange(0, out.numel(), 2)].square().mean() + out.abs().mean()
+    ),
+    "a penalty on selected weights": lambda out, i: (
+        F.cross_entropy(out, LABELS[i]) + X.clone().requires_grad_()[MASK[:, 0]].square().mean()
+    ),
+    "a penalty on a product of weights": lambda out, i: F.cross_entropy(out, LABELS[i]) + orthogonality(),
     "normalized weights": lambda out, i: (out.square().sum(1) * (X.new_ones(len(i)) / len(i))).sum(),
     "a scaled sum over len": lambda out, i: 0.3 * out.square().sum() * (1 / len(i)),
     "a sum over len": lambda out, i: weighted(out, i, reduction="sum") / len(i),
@@ -63,6 +83,8 @@ RECOMBINED = {
 REFUSED = {
     "class weights": lambda out, i: weighted(out, i) + out.square().mean(),
     "padding or a mask": lambda out, i: torch.stack([padded(out, i), F.mse_loss(out, TARGETS[i])]).sum(),
+    "or a mask with": lambda out, i: selected_labels(out, i) + out.square().mean(),
+    "a mask with other": lambda out, i: out[MASK[i]].abs().mean() + out.square().mean(),
     "a sum with a factor": lambda out, i: 0.5 * F.mse_loss(out, TARGETS[i], reduction="sum"),
     "dividing by len(x)": lambda out, i: out.square().sum() - 0.5 * out.exp().sum(),
     "or with other terms": lambda out, i: (
@@ -123,6 +145,29 @@ def test_a_compound_loss_is_refused_by_one_member_unless_batches_are_whole(scrip
     assert not refused.notes
     for member in scripted.run(*[partial(script, whole_batches=True)] * 2):
         check_steps(member, REFUSED[cause])
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize("layout", [torch.strided, torch.jagged])
+def test_a_mean_after_a_nested_tensor_counts_as_one_over_the_samples(layout):
+    nested = torch.nested.as_nested_tensor(list(make_model()(X).split(12)), layout=layout)
+    loss = nested.relu().to_padded_tensor(0.0).square().mean()
+    assert [term.size for term in read_terms(loss.grad_fn, 2)] == [None]
+
+
+def train_with_a_gradient_of_ones():
+    model = make_model()
+    team = Team(model, torch.optim.SGD(model.parameters()))
+    for i in team.batches(range(24), 12, shuffle=False):
+        losses = weighted(model(X[i]), i, reduction="none")
+        losses.backward(torch.ones_like(losses))
+        note((team.global_indices, model.weight.grad.clone(), None))
+        model.zero_grad()
+
+
+def test_a_backward_pass_from_a_gradient_of_ones_is_that_of_a_sum(scripted):
+    for member in scripted.run(*[train_with_a_gradient_of_ones] * 2, speeds=[2, 1]):
+        check_steps(member, RECOMBINED["a sum"])
 
 
 def test_members_whose_losses_are_of_different_kinds_are_refused(scripted):

@@ -167,7 +167,7 @@ class SampleInspector:
 
 
 def has_padded_labels(batch: Any) -> bool:
-    """Return whether a collated batch has labels that contain -100. Never raises.
+    """Return whether a collated batch has labels with -100, or sequences padded with -1. Never raises.
 
     The labels are the ``labels`` key or attribute. In a tuple or list without that attribute, any integer
     tensor with at least two dimensions may be the labels.
@@ -181,14 +181,16 @@ def has_padded_labels(batch: Any) -> bool:
             for item in batch
             if isinstance(item, torch.Tensor) and item.ndim >= 2 and not item.is_floating_point()
         )
-    except Exception:  # a batch can be any object, and this check only decides whether to warn
+    except Exception:  # a batch can be any object, and this check only decides whether to refuse
         return False
 
 
 def _contains_padding(labels: Any) -> bool:
     if isinstance(labels, torch.Tensor):
         # In an unsigned type, -100 would wrap around to a valid value.
-        return labels.dtype.is_signed and bool((labels == IGNORE_INDEX).any())
+        if labels.dtype.is_signed and (labels == IGNORE_INDEX).any():
+            return True
+        return labels.dtype == torch.int64 and labels.ndim > 1 and bool(labels.min() == -1)
     if isinstance(labels, tuple | list):
         return any(map(_contains_padding, labels))
     return bool(np.any(labels == IGNORE_INDEX))
