@@ -99,6 +99,44 @@ def test_a_member_that_also_skips_its_replays_fetches_the_state(scripted, exchan
     assert "rolled back" not in steady.log + skipping.log
 
 
+def skip_short_batches():
+    trainer = Trainer("exact")
+    for batch in trainer.team.batches(ROWS, BATCH, 4):
+        if len(batch[0]) == BATCH:
+            trainer.train_on(batch)
+    return trainer.result()
+
+
+def test_a_loop_that_skips_every_share_for_its_size_is_refused(scripted):
+    for member in scripted.run(skip_short_batches, skip_short_batches):
+        assert "remove any check of the batch's size" in member.error
+
+
+def skip_with_a_weight_of_0():
+    trainer = Trainer("exact")
+    for batch in trainer.team.batches(ROWS, BATCH, 4):
+        if trainer.team.step < 14:
+            trainer.team.backward(trainer.loss(batch), weight=0)
+            trainer.optimizer.step()
+        else:
+            trainer.train_on(batch)
+    return trainer.result()
+
+
+def skip_after_one_step():
+    trainer = Trainer("exact")
+    for batch in trainer.team.batches(ROWS, BATCH, 4):
+        if not 0 < trainer.team.step < 14:
+            trainer.train_on(batch)
+    return trainer.result()
+
+
+@pytest.mark.parametrize("script", [skip_with_a_weight_of_0, skip_after_one_step])
+def test_a_loop_that_accepts_shares_may_skip_many_steps(scripted, script):
+    team = scripted.run(script, script)
+    check_equals_single_process(check_finished(*team), global_batches(*team))
+
+
 def test_diloco_consumes_skipped_batches(scripted):
     team = scripted.run(*[partial(skip_unwanted, "diloco")] * 2)
     assert check_finished(*team).step == 12

@@ -18,6 +18,7 @@ REPEATED_DRIFT_STEPS = 50  # rounding does not make a member diverge twice withi
 # A member is broken if others have had this many finite gradients in place of its NaN, within so many steps.
 BROKEN_GRADIENTS = 3
 BROKEN_WINDOW_STEPS = 100
+MAX_SKIPPED_SPLIT_STEPS = 10  # before a member has seen the first split batch that was not skipped
 
 
 class ReportChecks:
@@ -29,6 +30,8 @@ class ReportChecks:
         self._changes = changes
         self._diverged_at: int | None = None
         self._refuted_at: deque[int] = deque(maxlen=BROKEN_GRADIENTS)
+        self._accepts_shares = False  # the script
+        self._skipped_split_steps = 0
 
     def agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
         """Return whether the step may count. If it may not, the members that are at fault raise an error."""
@@ -82,6 +85,20 @@ class ReportChecks:
         if name := differently_changed([report.changes for report in counted if not report.skipped]):
             return sample_dependence(name, is_buffer=name in self._changes.buffers)
         return weighting_problem({weighting for report in counted for weighting in report.weightings})
+
+    def check_accepts_shares(self, steps: ViewSteps, reports: list[StepReport]) -> None:
+        """Refuse a loop that trains on a global batch, but on no part of one."""
+        if self._accepts_shares or steps.batcher.is_whole or sum(map(bool, steps.assigned)) < 2:
+            return
+        self._accepts_shares = any(report.updates for report in reports)
+        self._skipped_split_steps += not self._accepts_shares
+        if self._skipped_split_steps == MAX_SKIPPED_SPLIT_STEPS:
+            raise ConfigError(
+                f"All members have skipped the first {MAX_SKIPPED_SPLIT_STEPS} batches that were split among "
+                "them. A member gets only a share of each batch, so remove any check of the batch's "
+                "size. To skip these steps on purpose, call team.backward(loss, weight=0) instead of "
+                "`continue`."
+            )
 
     def diverged(self, steps: ViewSteps, reports: list[StepReport], probe: Probe) -> list[int]:
         """Return the ranks that must fetch the state. Raise if this member has only just done so."""

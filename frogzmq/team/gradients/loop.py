@@ -327,9 +327,8 @@ class GradientLoop(TrainingLoop):
         self._replica.changes.check_not_moved_back()
 
     def _after_update(self) -> None:
-        if (
-            self._awaits_backward
-        ):  # checked afterward, because a closure runs the backward pass within the step
+        # This is checked afterward, because a closure runs the backward pass within the step.
+        if self._awaits_backward:
             raise ConfigError(
                 f"optimizer.step() was called in step {self.step} before the last backward() call, so it did "
                 "not use the team's gradients. To skip a batch, use `continue`. With micro-batches, call "
@@ -521,6 +520,8 @@ class GradientLoop(TrainingLoop):
         )
         if not self._checks.agree(steps, exchanged.reports):
             return None  # the members that differ leave, as after a failure
+        if self.plan.state.is_handwritten:
+            self._checks.check_accepts_shares(steps, exchanged.reports)
         if exchanged.weight and not exchanged.reports[steps.view.rank].finite:
             self._loss_scaling.back_off()
         self._timer.end_exchange()
