@@ -107,8 +107,18 @@ def skip_short_batches():
     return trainer.result()
 
 
-def test_a_loop_that_skips_every_share_for_its_size_is_refused(scripted):
-    for member in scripted.run(skip_short_batches, skip_short_batches):
+def skip_short_micro_batches():
+    trainer = Trainer("exact")
+    for step in trainer.team.batches(ROWS, BATCH, 4, micro_batch_size=BATCH):
+        for batch in step:
+            if len(batch[0]) == BATCH:
+                trainer.team.backward(trainer.loss(batch))
+        trainer.optimizer.step()
+
+
+@pytest.mark.parametrize("script", [skip_short_batches, skip_short_micro_batches])
+def test_a_loop_that_skips_every_share_for_its_size_is_refused(scripted, script):
+    for member in scripted.run(script, script):
         assert "remove any check of the batch's size" in member.error
 
 

@@ -90,7 +90,7 @@ class ReportChecks:
         """Refuse a loop that trains on a global batch, but on no part of one."""
         if self._accepts_shares or steps.batcher.is_whole or sum(map(bool, steps.assigned)) < 2:
             return
-        self._accepts_shares = any(report.updates for report in reports)
+        self._accepts_shares = [report.skipped for report in reports] != steps.assigned
         self._skipped_split_steps += not self._accepts_shares
         if self._skipped_split_steps == MAX_SKIPPED_SPLIT_STEPS:
             raise ConfigError(
