@@ -33,11 +33,7 @@ def _observe_losses() -> None:
         hooks = _observers.hooks
         loss = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
         if hooks is not None and isinstance(loss, Tensor):
-            if (
-                isinstance(grad_tensors, Tensor)
-                and loss.ndim == 1
-                and grad_tensors.equal(torch.ones_like(loss))
-            ):
+            if isinstance(grad_tensors, Tensor) and grad_tensors.equal(torch.ones_like(loss)):
                 loss, grad_tensors = loss.sum(), None
             if loss.numel() == 1 and grad_tensors is None:
                 tensors = hooks.before_pass(loss, kwargs.get("inputs"))

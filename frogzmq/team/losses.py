@@ -23,10 +23,16 @@ from frogzmq.fabric.wire.team import Weighting
 _MEAN, _SUM = 1, 2  # the values of torch's ``Reduction``
 _SCALING = {"MulBackward0", "MulBackward1", "DivBackward0", "DivBackward1"}
 _SELECTIONS = {"IndexBackward0", "MaskedSelectBackward0"}
-_SELECTION_DEPTH = 8  # the nodes that are searched between a mean and the selection of its values
-_LINEAR = {
+_SELECTION_DEPTH = 16  # the nodes that are searched between a mean and the selection of its values
+_LAYERS = ("Addmm", "Convolution", "Embedding", "NativeLayerNorm")
+_LINEAR = {"RsubBackward1"} | {
     f"{name}Backward0" for name in ("Add", "Sub", "Neg", "ToCopy", "Clone", "View", "Squeeze", "Sum", "Mean")
 }
+_SCALED_SUM = (
+    "The loss has a sum with a factor or with other terms, so the team cannot recombine it from parts of a "
+    "batch. Make it a mean by dividing by len(x), which also scales the gradient. If it is a mean already, "
+    "pass its denominator, as in backward(loss, weight=len(x)), or weight=mask.sum() if it has a mask."
+)
 
 
 class Scale(IntEnum):
@@ -45,16 +51,18 @@ class Term:
         size: The number of values that it is the mean of, including masked ones. None if unknown.
         denominator: What their sum is divided by, if that need not be ``size``.
         sum_scale: Its scale if it is a sum over the samples, and otherwise ``AVERAGE``.
-        is_handwritten: Whether it is a sum by ``Tensor.sum``, which may also be a penalty on the weights.
+        sum_weights: The factors of a sum's values. It counts as a mean, so they must add up to 1.
+        may_be_penalty: Whether it is a sum that need not depend on the samples.
         is_opaque: Whether compiled or custom code hides its nodes.
-        is_ragged: Whether its values were selected, and are not equally many for each sample.
+        is_ragged: Whether it covers selected rows of activations, and not equally many for each sample.
     """
 
     size: int | None = None
     denominator: Tensor | None = None
     class_weights: Tensor | None = None
     sum_scale: Scale = Scale.AVERAGE
-    is_handwritten: bool = False
+    sum_weights: Tensor | None = None
+    may_be_penalty: bool = False
     is_opaque: bool = False
     is_ragged: bool = False
 
@@ -99,7 +107,26 @@ def _scale_of(node: Any, samples: int) -> Scale:
     return Scale.AVERAGE if math.isclose(multiple, round(multiple)) else Scale.CONSTANT
 
 
-def _summed_values(node: Any) -> int | None:
+def _ancestors(root: Any) -> Iterator[Any]:
+    """Yield a node and all those that it depends on, nearest first."""
+    seen = set()
+    waiting = [root]
+    for node in waiting:  # which grows
+        if node is not None and node not in seen:
+            seen.add(node)
+            waiting += [child for child, _ in node.next_functions]
+            yield node
+
+
+def _is_activation(node: Any) -> bool:
+    """Return whether a node's values have passed through a layer, unlike those of a penalty on weights."""
+    return any(
+        _kind(ancestor).startswith(_LAYERS) or isinstance(ancestor, BackwardCFunction)
+        for ancestor in _ancestors(node)
+    )
+
+
+def _summed_values(node: Any, samples: int) -> int | None:
     """Return how many values a node adds up. None if it is no sum, or may add up means over the samples."""
     if getattr(node, "_saved_reduction", None) == _SUM:
         return int(node._saved_target.numel())
@@ -107,21 +134,38 @@ def _summed_values(node: Any) -> int | None:
         return None
     ((values, shape),) = _inputs(node)
     for _ in range(3):
+        dimensions = values._saved_dim if _kind(values) == "MeanBackward1" else None
+        if dimensions and 0 not in dimensions and shape[:1] == (samples,):
+            break  # each sample has its own means
         if _kind(values).startswith(("Mean", "Stack")):
             return None
         values = next((child for child, _ in _inputs(values)), values)
     return shape.numel() if shape else None
 
 
-def _masked_mean(division: Any) -> Term | None:
+def _numerator_size(root: Any, samples: int) -> int | None:
+    """Return the size of a sum, or that of the largest in ``a.sum() - 2 * b.sum()``. Otherwise None."""
+    largest = 0
+    waiting = [root]
+    for node in waiting:  # which grows
+        inputs = _inputs(node)
+        is_linear = _kind(node) in _LINEAR or (_kind(node) in _SCALING and len(inputs) == 1)
+        if is_linear and not any(shape for _, shape in inputs):
+            waiting += [child for child, _ in inputs]
+        elif (size := _summed_values(node, samples)) is None:
+            return None
+        else:
+            largest = max(largest, size)
+    return largest
+
+
+def _masked_mean(division: Any, samples: int) -> Term | None:
     """Recognize ``(losses * mask).sum() / mask.sum()``, which label smoothing computes too."""
     total, divisor = (child for child, _ in division.next_functions)
-    if _kind(total) == "NegBackward0":
-        total = total.next_functions[0][0]
     if (
         divisor is None
         and not _is_python_number(division._saved_other)
-        and (size := _summed_values(total)) is not None
+        and (size := _numerator_size(total, samples)) is not None
     ):
         dtype = torch.promote_types(division._input_metadata[0].dtype, torch.float32)
         return Term(size, _zero_if_empty(division, division._saved_other.reshape(()).to(dtype)))
@@ -129,13 +173,19 @@ def _masked_mean(division: Any) -> Term | None:
 
 
 def _handwritten_sum(node: Any, scale: Scale, samples: int) -> Term:
-    ((values, _),) = _inputs(node)
+    ((values, shape),) = _inputs(node)
     sources = [_kind(child) for child, _ in _inputs(values)]
-    # Weights may add up to 1, unless they are the target probabilities of a cross entropy.
-    is_weighted = _kind(values) in _SCALING and len(sources) == 1 and sources != ["LogSoftmaxBackward0"]
-    if is_weighted and (scale == Scale.NONE or _is_python_number(values._saved_other)):
-        scale = max(scale, _scale_of(values, samples))
-    return Term(sum_scale=scale, is_handwritten=True)
+    weights = None
+    # The target probabilities of a cross entropy are no weights.
+    if _kind(values) in _SCALING and len(sources) == 1 and sources != ["LogSoftmaxBackward0"]:
+        factor = values._saved_self if values._saved_other is None else values._saved_other
+        if _is_python_number(factor):
+            scale = max(scale, _scale_of(values, samples))
+        elif scale == Scale.NONE and (factor.is_floating_point() or _kind(values).startswith("Div")):
+            scale = Scale.AVERAGE
+            weights = factor.detach().expand(shape) if _kind(values).startswith("Mul") else None
+    is_over_samples = samples > 1 and shape[0] == samples and _is_activation(values)
+    return Term(sum_scale=scale, sum_weights=weights, may_be_penalty=not is_over_samples)
 
 
 def _zero_if_empty(node: Any, denominator: Tensor) -> Tensor:
@@ -144,23 +194,20 @@ def _zero_if_empty(node: Any, denominator: Tensor) -> Tensor:
     return denominator
 
 
-def _rows_before_selection(mean: Any) -> int:
-    """Return ``len(output)`` for a mean such as ``(output[mask] - y[mask]).abs().mean()``, or else 0."""
+def _selection(mean: Any) -> Any:
+    """Return the node of ``output[mask]`` in a mean such as ``(output[mask] - y[mask]).abs().mean()``."""
     node, shape = _inputs(mean)[0]
     for _ in range(_SELECTION_DEPTH):
-        inputs = [(child, other) for child, other in _inputs(node) if _kind(child) != "AccumulateGrad"]
-        if _kind(node) in _SELECTIONS and inputs:
-            return math.prod(inputs[0][1][:1])
-        node = next((child for child, other in inputs if other[:1] == shape[:1]), None)
-        if node is None:
-            break
-    return 0
+        if node is None or _kind(node) in _SELECTIONS:
+            return node
+        rows = [child for child, other in _inputs(node) if other[:1] == shape[:1]]
+        node = next((child for child in rows if _kind(child) != "AccumulateGrad"), None)
+    return None
 
 
 def _mean(node: Any, size: int, samples: int) -> Term:
-    rows = _rows_before_selection(node) if size % samples else 0
-    # Other rows are not those of the samples, as in a penalty on the off-diagonal values of `w @ w.T`.
-    return Term(size, is_ragged=rows > 0 and rows % samples == 0)
+    rows = math.prod(_inputs(node)[0][1][:1])
+    return Term(size, is_ragged=rows % samples > 0 and _is_activation(_selection(node)))
 
 
 def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
@@ -176,12 +223,12 @@ def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
         return _mean(node, node._saved_self.numel(), samples)
     if reduction == _SUM:
         return Term(sum_scale=scale)
-    if _summed_values(node) is not None:
+    if _summed_values(node, samples) is not None:
         return _handwritten_sum(node, scale, samples)
-    if _kind(node) == "MeanBackward0" and _rows_before_selection(node):
+    if _kind(node) == "MeanBackward0" and _selection(node) is not None:
         return _mean(node, _inputs(node)[0][1].numel(), samples)
     if _kind(node) == "DivBackward0":
-        return _masked_mean(node)
+        return _masked_mean(node, samples)
     return Term(is_opaque=True) if isinstance(node, BackwardCFunction) else None
 
 
@@ -227,13 +274,12 @@ def remedy(weight: str = "(labels != -100).sum()") -> str:
 def check_terms(terms: list[Term], samples: int) -> None:
     """Raise ``ConfigError`` if no single weight fits all terms. This waits for their device."""
     if len(terms) == 1 and terms[0].sum_scale != Scale.CONSTANT:
+        weights = terms[0].sum_weights
+        if weights is not None and not math.isclose(weights.sum(dtype=torch.float32), 1, rel_tol=1e-2):
+            raise ConfigError(_SCALED_SUM)
         return
-    if all(term.is_sum for term in terms) or any(term.is_sum and not term.is_handwritten for term in terms):
-        raise ConfigError(
-            "The loss has a sum with a factor or with other terms, so the team cannot recombine it from "
-            "parts of a batch. Make it a mean by dividing by len(x), which also scales the gradient. If it "
-            "is a mean already, pass its denominator, as in backward(loss, weight=len(x))."
-        )
+    if all(term.is_sum for term in terms) or any(term.is_sum and not term.may_be_penalty for term in terms):
+        raise ConfigError(_SCALED_SUM)
     denominators = [None if term.denominator is None else float(term.denominator) for term in terms]
     has_class_weights = any(term.class_weights is not None for term in terms)
     first = denominators[0]
@@ -268,11 +314,4 @@ def weighting_problem(weightings: Set[Weighting]) -> str:
 
 def leaves(loss: Tensor) -> Iterator[Tensor]:
     """Yield the tensors that get a gradient from ``loss``, roughly from the last layer to the first."""
-    seen = set()
-    waiting: list[Any] = [loss.grad_fn]
-    for node in waiting:  # which grows
-        if node is not None and node not in seen:
-            seen.add(node)
-            waiting += [child for child, _ in node.next_functions]
-            if _kind(node) == "AccumulateGrad":
-                yield node.variable
+    return (node.variable for node in _ancestors(loss.grad_fn) if _kind(node) == "AccumulateGrad")

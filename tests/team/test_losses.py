@@ -33,9 +33,18 @@ def weighted(out, i, **options):
     return F.cross_entropy(out, LABELS[i], CLASS_WEIGHTS, **options)
 
 
-def selected_labels(out, i):
+def focal(losses):
+    return 0.25 * (1 - (-losses).exp()) ** 2 * losses
+
+
+def small_weights():
+    weights = X.clone().requires_grad_().abs()
+    return weights[weights < 1]
+
+
+def selected_labels(out, i, **options):
     is_labeled = TOKENS[i, 0] > 0
-    return F.cross_entropy(out[is_labeled].tanh(), LABELS[i][is_labeled])
+    return F.cross_entropy(out[is_labeled].tanh(), LABELS[i][is_labeled], **options)
 
 
 def orthogonality():
@@ -74,6 +83,18 @@ RECOMBINED = {
         F.cross_entropy(out, LABELS[i]) + X.clone().requires_grad_()[MASK[:, 0]].square().mean()
     ),
     "a penalty on a product of weights": lambda out, i: F.cross_entropy(out, LABELS[i]) + orthogonality(),
+    "a penalty on selected small weights": lambda out, i: out.abs().mean() + small_weights().mean(),
+    "a summed penalty": lambda out, i: out.abs().mean() + X[:3].clone().requires_grad_().square().sum(),
+    "a masked sum": lambda out, i: (MASK[i] * out.square()).sum(),
+    "a sum of means of samples": lambda out, i: out.square().mean(-1).sum(),
+    "a masked mean of means": lambda out, i: (
+        (out.view(-1, 2, 3).square().mean(-1) * (TOKENS[i] > 0)).sum() / (TOKENS[i] > 0).sum()
+    ),
+    "two sums over a count": lambda out, i: (
+        (padded(out, i, reduction="sum") + 2 * out[TOKENS[i, 0] > 0].abs().sum()) / (TOKENS[i] > 0).sum()
+    ),
+    "one minus a selected mean": lambda out, i: 1 - out[MASK[i]].tanh().mean(),
+    "a focal loss of selected rows": lambda out, i: focal(selected_labels(out, i, reduction="none")).mean(),
     "normalized weights": lambda out, i: (out.square().sum(1) * (X.new_ones(len(i)) / len(i))).sum(),
     "a scaled sum over len": lambda out, i: 0.3 * out.square().sum() * (1 / len(i)),
     "a sum over len": lambda out, i: weighted(out, i, reduction="sum") / len(i),
@@ -85,6 +106,9 @@ REFUSED = {
     "padding or a mask": lambda out, i: torch.stack([padded(out, i), F.mse_loss(out, TARGETS[i])]).sum(),
     "or a mask with": lambda out, i: selected_labels(out, i) + out.square().mean(),
     "a mask with other": lambda out, i: out[MASK[i]].abs().mean() + out.square().mean(),
+    "has padding or": lambda out, i: out[TOKENS[i, 0] > 0].repeat(1, 2).abs().mean() + out.square().mean(),
+    "has a sum": lambda out, i: F.mse_loss(out, TARGETS[i]) + 0.1 * out.exp().sum(),
+    "Make it a mean": lambda out, i: -(TARGETS[i, 0] * out.log_softmax(1)[:, 0]).sum(),
     "a sum with a factor": lambda out, i: 0.5 * F.mse_loss(out, TARGETS[i], reduction="sum"),
     "dividing by len(x)": lambda out, i: out.square().sum() - 0.5 * out.exp().sum(),
     "or with other terms": lambda out, i: (
@@ -153,6 +177,21 @@ def test_a_mean_after_a_nested_tensor_counts_as_one_over_the_samples(layout):
     nested = torch.nested.as_nested_tensor(list(make_model()(X).split(12)), layout=layout)
     loss = nested.relu().to_padded_tensor(0.0).square().mean()
     assert [term.size for term in read_terms(loss.grad_fn, 2)] == [None]
+
+
+@pytest.mark.parametrize(
+    ("layer", "x"),
+    [
+        (nn.Linear(4, 4), torch.ones(3, 4)),
+        (nn.Conv1d(1, 1, 1), torch.ones(3, 1, 4)),
+        (nn.Embedding(2, 4), torch.ones(3, dtype=torch.long)),
+        (nn.LayerNorm(4), torch.ones(3, 4)),
+    ],
+)
+def test_a_sum_of_a_layers_output_is_no_penalty_on_its_weights(layer, x):
+    for values, is_penalty in ((layer(x), False), (layer.weight.flatten()[:1].expand(3), True)):
+        (term,) = read_terms(values.abs().sum().grad_fn, 3)
+        assert term.may_be_penalty == is_penalty
 
 
 def train_with_a_gradient_of_ones():
