@@ -248,9 +248,10 @@ class Launcher:
         return self._exit_code
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
-        if not self._waiting:
-            self._signals.append(signum)
-        elif signum in TERMINATING_SIGNALS:
+        is_terminating = signum in TERMINATING_SIGNALS
+        if is_terminating or not self._waiting:
+            self._signals.append(signum)  # also while waiting, because a finalizer swallows exceptions
+        if is_terminating and self._waiting:
             raise Interrupted
 
     def _join(self) -> None:
@@ -324,11 +325,11 @@ class Launcher:
         env = _rank_environment(self.spec, self.runtime)
         env |= {name: str(value) for name, value in shared.items()}
         self._groups = JobGroups(self.runtime, self.spec.job, self._world_size)
+        self._waiting = False
         for local_rank in range(nproc):
             rank = self._first_rank + local_rank
             per_rank = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
             ranks.start(rank, self.spec.command, env | per_rank | self._trainings.start(local_rank))
-        self._waiting = False
         # Start the client's background reader, so that notifications arrive while this thread is in _watch.
         self.client.connection.add_demand()
 

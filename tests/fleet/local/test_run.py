@@ -14,7 +14,7 @@ import pytest
 from support.peers.processes import ROOT, Fleet
 from support.running.leftovers import running_pids, wait_until_exited
 from support.running.ports import free_port
-from support.running.waiting import wait_until
+from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq.base.compat import module_command
 from frogzmq.fabric.client.script import command_digest
@@ -317,3 +317,35 @@ def test_command_digest_covers_the_file_that_python_runs(
         ["-m", "sys"],
     ):
         assert command_digest(["python", *unknown]) == ""
+
+
+SIGNALED_LAUNCHER = """
+import runpy, signal
+from frogzmq.fleet.local.launcher import Launcher
+from frogzmq.fleet.local.processes import RankProcesses
+
+class Signal:
+    def __del__(self):  # Python ignores exceptions here, as it does in the callbacks of a fork
+        signal.raise_signal(signal.SIGTERM)
+
+method = METHOD
+def signal_and_call(*args):
+    Signal()
+    method(*args)
+
+METHOD = signal_and_call
+runpy.run_module("frogzmq", run_name="__main__")
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", ["Launcher._compare_scripts", "RankProcesses.start"])
+def test_a_signal_during_the_start_is_not_lost(cluster, tmp_path, method):
+    (tmp_path / "script.py").write_text("import time; time.sleep(600)")
+    command = [sys.executable, "-c", SIGNALED_LAUNCHER.replace("METHOD", method), "run", "script.py"]
+    env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(cluster.runtime_dirs[0])}
+    result = subprocess.run(
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=DEADLINE_S
+    )
+    assert result.returncode == 130, result.stderr
+    assert "received SIGTERM" in result.stderr
