@@ -345,7 +345,7 @@ def test_a_signal_during_the_start_is_not_lost(cluster, tmp_path, method):
     command = [sys.executable, "-c", SIGNALED_LAUNCHER.replace("METHOD", method), "run", "script.py"]
     env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(cluster.runtime_dirs[0])}
     result = subprocess.run(
-        command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=DEADLINE_S
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert result.returncode == 130, result.stderr
     assert "received SIGTERM" in result.stderr
