@@ -33,8 +33,13 @@ def _observe_losses() -> None:
         hooks = _observers.hooks
         loss = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
         if hooks is not None and isinstance(loss, Tensor):
-            if isinstance(grad_tensors, Tensor) and grad_tensors.equal(torch.ones_like(loss)):
-                loss, grad_tensors = loss.sum(), None
+            if (
+                isinstance(grad_tensors, Tensor)
+                and grad_tensors.shape == loss.shape
+                and grad_tensors.eq(1).all()
+            ):
+                with torch.enable_grad():
+                    loss, grad_tensors = loss.sum(), None
             if loss.numel() == 1 and grad_tensors is None:
                 tensors = hooks.before_pass(loss, kwargs.get("inputs"))
         original(tensors, grad_tensors, *args, **kwargs)

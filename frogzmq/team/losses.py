@@ -149,8 +149,8 @@ def _numerator_size(root: Any, samples: int) -> int | None:
     waiting = [root]
     for node in waiting:  # which grows
         inputs = _inputs(node)
-        is_linear = _kind(node) in _LINEAR or (_kind(node) in _SCALING and len(inputs) == 1)
-        if is_linear and not any(shape for _, shape in inputs):
+        is_scaled = _kind(node).startswith("MulBackward") and _is_python_number(node._saved_other)
+        if (is_scaled or _kind(node) in _LINEAR) and not any(shape for _, shape in inputs):
             waiting += [child for child, _ in inputs]
         elif (size := _summed_values(node, samples)) is None:
             return None
@@ -210,6 +210,21 @@ def _mean(node: Any, size: int, samples: int) -> Term:
     return Term(size, is_ragged=rows % samples > 0 and _is_activation(_selection(node)))
 
 
+def _whole_divisor(node: Any) -> int:
+    """Return the whole number by which a node divides, which may be ``len(x)``. Otherwise 1."""
+    if not (_kind(node).startswith("Div") and _is_python_number(node._saved_other)):
+        return 1
+    divisor = float(node._saved_other)
+    return int(divisor) if divisor > 1 and divisor.is_integer() else 1
+
+
+def _divided(mean: Term, divisor: int) -> Term:
+    """Include a later divisor in the denominator. In ``sum / std / len(x)``, only that one varies."""
+    assert mean.size is not None
+    assert mean.denominator is not None
+    return replace(mean, size=mean.size * divisor, denominator=mean.denominator * divisor)
+
+
 def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
     """Return the term that ``node`` computes, or None if its inputs decide."""
     reduction = getattr(node, "_saved_reduction", None)
@@ -236,6 +251,7 @@ def read_terms(root: Any, samples: int = 1) -> list[Term]:
     """Return the terms of the loss that the autograd node ``root`` computes from so many samples."""
     terms: list[Term] = []
     seen = set()
+    divisor = 1
     waiting = [(root, Scale.NONE)] if root is not None else []
     while waiting:
         node, scale = waiting.pop()
@@ -243,12 +259,14 @@ def read_terms(root: Any, samples: int = 1) -> list[Term]:
             continue
         seen.add(node)
         if term := _own_term(node, scale, samples):
-            terms.append(term)
+            is_alone = not (terms or waiting)
+            terms.append(_divided(term, divisor) if is_alone and _kind(node) == "DivBackward0" else term)
             continue
         inputs = _inputs(node)
         are_numbers = all(shape.numel() == 1 for _, shape in inputs)
         if are_numbers and _kind(node) in _SCALING and len(inputs) == 1:
             scale = max(scale, _scale_of(node, samples))
+            divisor *= _whole_divisor(node)
         elif not (are_numbers and _kind(node) in _LINEAR):
             terms.append(Term())
             scale = Scale.AVERAGE

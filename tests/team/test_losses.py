@@ -93,6 +93,15 @@ RECOMBINED = {
     "two sums over a count": lambda out, i: (
         (padded(out, i, reduction="sum") + 2 * out[TOKENS[i, 0] > 0].abs().sum()) / (TOKENS[i] > 0).sum()
     ),
+    "a sum over len and a tensor": lambda out, i: out.square().sum() / len(i) / CLASS_WEIGHTS[2],
+    "a sum over a tensor and len": lambda out, i: out.square().sum() / CLASS_WEIGHTS[2] / len(i),
+    "a masked mean over a tensor": lambda out, i: (
+        (out.square() * MASK[i]).sum() / MASK[i].sum() / CLASS_WEIGHTS[2]
+    ),
+    "a masked mean over a number": lambda out, i: (out.square() * MASK[i]).sum() / MASK[i].sum() / 3,
+    "two masked means with one count": lambda out, i: (
+        (out.square() * MASK[i]).sum() / MASK[i].sum() + (out.abs() * MASK[i]).sum() / MASK[i].sum() / 2
+    ),
     "one minus a selected mean": lambda out, i: 1 - out[MASK[i]].tanh().mean(),
     "a focal loss of selected rows": lambda out, i: focal(selected_labels(out, i, reduction="none")).mean(),
     "normalized weights": lambda out, i: (out.square().sum(1) * (X.new_ones(len(i)) / len(i))).sum(),
@@ -101,20 +110,24 @@ RECOMBINED = {
     "a sum over classes": lambda out, i: (out.square().mean(0) * CLASS_WEIGHTS).sum() / CLASS_WEIGHTS.sum(),
     "plain means": lambda out, i: torch.stack([F.cross_entropy(out, LABELS[i]), out.abs().mean()]).mean(),
 }
-REFUSED = {
-    "class weights": lambda out, i: weighted(out, i) + out.square().mean(),
-    "padding or a mask": lambda out, i: torch.stack([padded(out, i), F.mse_loss(out, TARGETS[i])]).sum(),
-    "or a mask with": lambda out, i: selected_labels(out, i) + out.square().mean(),
-    "a mask with other": lambda out, i: out[MASK[i]].abs().mean() + out.square().mean(),
-    "has padding or": lambda out, i: out[TOKENS[i, 0] > 0].repeat(1, 2).abs().mean() + out.square().mean(),
-    "has a sum": lambda out, i: F.mse_loss(out, TARGETS[i]) + 0.1 * out.exp().sum(),
-    "Make it a mean": lambda out, i: -(TARGETS[i, 0] * out.log_softmax(1)[:, 0]).sum(),
-    "a sum with a factor": lambda out, i: 0.5 * F.mse_loss(out, TARGETS[i], reduction="sum"),
-    "dividing by len(x)": lambda out, i: out.square().sum() - 0.5 * out.exp().sum(),
-    "or with other terms": lambda out, i: (
-        F.mse_loss(out, TARGETS[i], reduction="sum") - 0.5 * out.exp().sum()
+REFUSED = [  # the cause that the error names, and the loss
+    ("class weights", lambda out, i: weighted(out, i) + out.square().mean()),
+    ("padding or a mask", lambda out, i: torch.stack([padded(out, i), F.mse_loss(out, TARGETS[i])]).sum()),
+    ("padding or a mask", lambda out, i: selected_labels(out, i) + out.square().mean()),
+    ("padding or a mask", lambda out, i: out[MASK[i]].abs().mean() + out.square().mean()),
+    (
+        "padding or a mask",
+        lambda out, i: out[TOKENS[i, 0] > 0].repeat(1, 2).abs().mean() + out.square().mean(),
     ),
-}
+    ("a sum with a factor", lambda out, i: -(TARGETS[i, 0] * out.log_softmax(1)[:, 0]).sum()),
+    ("a sum with a factor", lambda out, i: 0.5 * F.mse_loss(out, TARGETS[i], reduction="sum")),
+    ("dividing by len(x)", lambda out, i: out.square().sum() - 0.5 * out.exp().sum()),
+    ("or with other terms", lambda out, i: F.mse_loss(out, TARGETS[i]) + 0.1 * out.exp().sum()),
+    (
+        "or with other terms",
+        lambda out, i: F.mse_loss(out, TARGETS[i], reduction="sum") - 0.5 * out.exp().sum(),
+    ),
+]
 
 
 def make_model():
@@ -161,14 +174,14 @@ def test_diloco_recombines_its_micro_batches(scripted, name):
     check_steps(member, RECOMBINED[name])
 
 
-@pytest.mark.parametrize("cause", REFUSED)
-def test_a_compound_loss_is_refused_by_one_member_unless_batches_are_whole(scripted, cause):
-    script = partial(train, REFUSED[cause], micro_batch_size=None)
+@pytest.mark.parametrize(("cause", "loss_of"), REFUSED)
+def test_a_compound_loss_is_refused_by_one_member_unless_batches_are_whole(scripted, cause, loss_of):
+    script = partial(train, loss_of, micro_batch_size=None)
     (refused,) = scripted.run(script)
     assert cause in refused.error
     assert not refused.notes
     for member in scripted.run(*[partial(script, whole_batches=True)] * 2):
-        check_steps(member, REFUSED[cause])
+        check_steps(member, loss_of)
 
 
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
@@ -199,7 +212,8 @@ def train_with_a_gradient_of_ones():
     team = Team(model, torch.optim.SGD(model.parameters()))
     for i in team.batches(range(24), 12, shuffle=False):
         losses = weighted(model(X[i]), i, reduction="none")
-        losses.backward(torch.ones_like(losses))
+        with torch.set_grad_enabled(team.step == 0):
+            losses.backward(torch.ones_like(losses))
         note((team.global_indices, model.weight.grad.clone(), None))
         model.zero_grad()
 

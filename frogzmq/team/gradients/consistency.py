@@ -30,7 +30,7 @@ class ReportChecks:
         self._changes = changes
         self._diverged_at: int | None = None
         self._refuted_at: deque[int] = deque(maxlen=BROKEN_GRADIENTS)
-        self._accepts_shares = False  # the script
+        self._accepts_shares = False  # whether the script has trained on a part of a batch
         self._skipped_split_steps = 0
 
     def agree(self, steps: ViewSteps, reports: list[StepReport]) -> bool:
