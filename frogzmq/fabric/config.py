@@ -180,7 +180,9 @@ VARIABLES: dict[str, tuple[str, str]] = {
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
 WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
-JOB_WORK_DIRECTORY = "work"  # the copy of the project, in the directory that WORKER_JOB_VARIABLE names
+JOB_WORK_DIRECTORY = "work"  # in a project's home, and in the directory that WORKER_JOB_VARIABLE names
+JOB_HOME_FILE = "home"  # in the latter, with the name of the home while the job has one
+HOMES_DIRECTORY = "homes"  # beside the directory that has all jobs
 QUEUED_JOB_VARIABLE = "FROGZMQ_QUEUED_JOB"
 SWEEP_LINE_VARIABLE = "FROGZMQ_SWEEP_LINE"
 JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
@@ -599,11 +601,20 @@ def group_options(
     )
 
 
+def job_files_dir(job_dir: str | Path) -> Path:
+    """Return the working directory of a worker's job, or where its files are kept once it has ended."""
+    try:
+        home = Path(job_dir, JOB_HOME_FILE).read_text("utf-8")
+    except FileNotFoundError:
+        return Path(job_dir, JOB_WORK_DIRECTORY)
+    return Path(job_dir).parent.with_name(HOMES_DIRECTORY) / home / JOB_WORK_DIRECTORY
+
+
 def path_for_user(path: str | os.PathLike[str]) -> Path:
     """Return a path for a message. In a worker's copy of a project, it is relative to the project."""
     if job := environment().get(WORKER_JOB_VARIABLE):
         with suppress(ValueError):
-            return Path(os.path.realpath(path)).relative_to(os.path.realpath(Path(job, JOB_WORK_DIRECTORY)))
+            return Path(os.path.realpath(path)).relative_to(os.path.realpath(job_files_dir(job)))
     return Path(path)
 
 

@@ -8,13 +8,12 @@ from pathlib import Path
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fabric.wire.reports import printable
 from frogzmq.fleet.remote.launcher.connect import open_cluster
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep
 from frogzmq.fleet.remote.launcher.session.attach import attach, look_up
-from frogzmq.fleet.remote.launcher.session.conclusion import Destinations
+from frogzmq.fleet.remote.launcher.session.conclusion import Destinations, check_destinations
 from frogzmq.fleet.remote.launcher.session.stop import stop
 
 
@@ -22,7 +21,7 @@ def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, fo
     """Print the output of a job or a sweep, and return the command's exit code."""
     with JobDisplay("logs") as display, open_cluster(runtime, needed="all") as cluster:
         job, answers = look_up(cluster, name)
-        destinations = _check_destinations(job, destinations, follow)
+        destinations = check_destinations(job, destinations, follow)
         _confirm_owner(job, cluster.calls.me.peer, "Fetch its files" if any(destinations) else "", yes=yes)
         return attach(cluster, job, answers, destinations, display, until_end=follow)
 
@@ -46,15 +45,3 @@ def _confirm_owner(job: Job | Sweep, me: str, action: str, *, yes: bool) -> None
     print(f"{text} {action}? [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise ConfigError("Nothing was done. `frogzmq jobs` shows the full name of each job.")
-
-
-def _check_destinations(job: Job | Sweep, destinations: Destinations, follow: bool) -> Destinations:
-    for option, path in zip(("--output", "--other-files"), destinations, strict=True):
-        if path is not None and path.exists() and not path.is_dir():
-            raise ConfigError(f"{option} {path}: This is not a directory.")
-    is_running = isinstance(job, Job) and job.is_active and job.state is not JobState.FINISHED
-    if any(destinations) and not follow and is_running:
-        raise ConfigError(f"Job {job.full_name} has not ended yet. Add -f to wait for its results.")
-    results, others = (path.absolute() if path else None for path in destinations)
-    # Without an output directory, whatever the job wrote is what the user wants.
-    return Destinations(results, others) if job.info.output else Destinations(None, others or results)

@@ -19,6 +19,7 @@ from frogzmq.base.types import PeerId
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.base import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
 from frogzmq.fabric.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
+from frogzmq.fabric.wire.outputs import SyncPoint
 from frogzmq.fabric.wire.runs import Recipe, RunChoice, TrainingReport
 
 JobId = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: Random. Users see its first six digits.
@@ -98,7 +99,9 @@ class JobSpec(WireModel):
     id: JobId
     name: LaunchName
     created_at: UnixTime
-    project: HexDigest  #: The working directory.
+    project_id: Annotated[str, Field(pattern=r"^[0-9a-f]{0,32}$")] = ""
+    """The same for all of a machine's launches from one directory. They get the same path on a worker."""
+    project: HexDigest  #: The working directory, without the shared data and the ``shipped_output``.
     project_attributes: MaybeDigest = ""  #: As in a ``Share``.
     shares: Annotated[list[Share], Field(max_length=limits.SHARES)] = Field(default=[])
     models: Annotated[list[Share], Field(max_length=limits.SHARES)] = Field(default=[])
@@ -106,7 +109,8 @@ class JobSpec(WireModel):
     module: bool = False
     arguments: list[str] = Field(default=[])
     env: dict[Name, str] = Field(default={})  #: Only the variables that the user has named.
-    output: RelativePath = ""  #: The directory that is brought back; empty for none.
+    output: RelativePath = ""  #: The directory or file that is brought back; empty for none.
+    shipped_output: Share | None = None  #: What the job starts with at that path.
     local_environment: LocalEnvironment | None = None
     elastic: bool  #: Whether machines can join and leave, as with ``--nnodes MIN:MAX``.
     min_nodes: ProcessCount
@@ -130,6 +134,7 @@ class JobSpec(WireModel):
     choice: RunChoice = Field(default=RunChoice.DEFAULT, strict=False)
     recipe: Recipe = Field(default={})  #: The digests of its files. Its workers add that of its arguments.
     sync_output: bool = False  #: Whether the machines exchange their changes to ``output`` at barriers.
+    is_sync_optional: bool = False  #: Whether the job continues if they cannot.
 
     @property
     def full_name(self) -> str:
@@ -154,7 +159,7 @@ class JobSpec(WireModel):
     def digests(self) -> list[str]:
         """All content that the job needs."""
         digests = [self.project, self.project_attributes]
-        for share in (*self.shares, *self.models):
+        for share in filter(None, (self.shipped_output, *self.shares, *self.models)):
             digests += [share.digest, share.attributes]
         return [digest for digest in digests if digest]
 
@@ -265,6 +270,8 @@ class JobStatus(WireModel):
     output: RelativePath = ""  #: As in the ``JobSpec``.
     results: Results = Field(default=Results.NONE, strict=False)
     other_files: Text = ""  #: A summary of what the job wrote elsewhere, as long as that can be fetched.
+    other_bytes: U63 = 0  #: The size of those files.
+    ran_alone: bool = False  #: Whether it has ended, and no process there joined a team or a process group.
     keeper: HexId | None = None  #: As in the ``JobSpec``.
     sweep: SweepLine | None = None
     gpus: DeviceCount = 0  #: As in the ``JobSpec``.
@@ -448,7 +455,7 @@ class PollRequest(WireModel):
 
 
 class FilesRequest(WireModel):
-    """Makes a worker add an ended job's files to its store. The reply is a ``FilesReply``."""
+    """Makes a worker add the files of a job that has started to its store. The reply is a ``FilesReply``."""
 
     type: Literal["files"] = "files"
     id: JobId
@@ -493,15 +500,6 @@ class Done(WireModel):
     """The reply to a request that has no result."""
 
 
-class SyncPoint(WireModel):
-    """The last snapshot that a job with ``sync_output`` has synchronized, in the worker's store."""
-
-    number: U63  #: A later one has a higher number.
-    content: HexDigest
-    attributes: HexDigest
-    is_interrupted: bool  #: Whether the job lost this worker, or ended during a save or a synchronization.
-
-
 class FilesReply(WireModel):
     """A job's files in the worker's store. Without ``content``, the worker is still reading them."""
 
@@ -511,6 +509,9 @@ class FilesReply(WireModel):
     total_bytes: U63 = 0
     omitted: Text = ""  #: Sentences about files that cannot be sent; empty if there are none.
     synchronized: SyncPoint | None = None
+    is_live: bool = False  #: Whether the job was still running, so that these are not its final files.
+    unfinished: Annotated[list[RelativePath], Field(max_length=limits.UNFINISHED_FILES)] = Field(default=[])
+    """Those of a running job's files that it was writing while they were read."""
 
 
 class WorkerStatus(WireModel):
@@ -548,6 +549,8 @@ class LogReply(WireModel):
     offset: U63  #: Where ``data`` begins. It exceeds the requested offset if output was discarded.
     data: Annotated[bytes, Field(max_length=limits.LOG_BYTES)]
     size: U63  #: Bytes that have been logged so far.
+    times: Annotated[list[tuple[U63, UnixTime]], Field(max_length=limits.LOG_TIMES)] = Field(default=[])
+    """Offsets in the log, and when the output from there on was written."""
     status: JobStatus
 
 

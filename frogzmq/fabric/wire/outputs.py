@@ -7,7 +7,7 @@ from typing import Literal
 from pydantic import Field
 
 from frogzmq.fabric.wire.content import ChunkRef
-from frogzmq.fabric.wire.messages.base import U63, MaybeDigest, WireModel
+from frogzmq.fabric.wire.messages.base import U63, HexDigest, MaybeDigest, WireModel
 
 
 class OutputEntry(WireModel):
@@ -45,3 +45,12 @@ class SyncRecord(WireModel):
     entries: dict[str, OutputEntry] = Field(default={})  #: By relative path. The root's is empty.
     local: frozenset[str] = frozenset()  #: The files that differ between the machines.
     bundle: MaybeDigest = ""  #: The pinned content that has all chunks.
+
+
+class SyncPoint(WireModel):
+    """The last snapshot that a job with ``sync_output`` has synchronized, in the worker's store."""
+
+    number: U63  #: A later one has a higher number.
+    content: HexDigest
+    attributes: HexDigest
+    is_interrupted: bool  #: Whether the job lost this worker, or ended during a save or a synchronization.

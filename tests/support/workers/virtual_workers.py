@@ -27,6 +27,7 @@ from support.storage.stores import read_tree, transfer, write_tree
 
 from frogzmq.base.platform.files import remove_tree
 from frogzmq.errors import PeerUnreachable
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
 from frogzmq.fabric.store import checkout, importing
 from frogzmq.fabric.store.disk import Store
@@ -47,7 +48,6 @@ from frogzmq.fleet.remote.worker import (
     service,
     storage,
 )
-from frogzmq.fleet.remote.worker.processes import working_dir
 from frogzmq.fleet.remote.worker.queue import driver
 from frogzmq.fleet.remote.worker.records import NAME_CHARS
 from frogzmq.fleet.remote.worker.settings import Policy, SettingsFile, worker_dir
@@ -106,7 +106,7 @@ class FakeProcesses:
 
     def __init__(self, machine: VirtualWorker, spec: JobSpec, on_output: Callable, on_exit: Callable) -> None:
         self.spec = spec
-        self.root = working_dir(machine.job_dir(spec))
+        self.root = job_files_dir(machine.job_dir(spec))
         self.print = on_output
         self.is_terminated = False
         self._machine = machine

@@ -20,7 +20,7 @@ from frogzmq.base.files import describe_os_error, explain_os_errors, locked_dire
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.fabric.store.disk import Store
-from frogzmq.fabric.wire.launch import SyncPoint
+from frogzmq.fabric.wire.outputs import SyncPoint
 
 MAX_RECORDS = 5000  # of each kind, which is more than a keeper can queue
 MAX_PINNED_LAUNCHES = 8

@@ -17,19 +17,16 @@ from frogzmq.errors import FrogError
 from frogzmq.fabric.store import staging
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.spans import COARSE_TICK_NS
-from frogzmq.fabric.wire.launch import JobState, Results, SyncPoint
+from frogzmq.fabric.wire.launch import JobState, Results
+from frogzmq.fabric.wire.outputs import SyncPoint
 from frogzmq.fleet.remote.launcher.destination import Destination
 from frogzmq.fleet.remote.launcher.differences import Comparison
 from frogzmq.fleet.remote.launcher.incoming import Fetcher, Incoming
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.losses import explain_loss
+from frogzmq.fleet.remote.launcher.losses import explain_loss, plan_delivery
 from frogzmq.fleet.remote.launcher.machines import Machine
 from frogzmq.fleet.remote.launcher.merging import (
     Version,
-    plan_merge,
-    plan_partial,
-    plan_snapshot,
-    without_stale_copies,
 )
 from frogzmq.fleet.remote.launcher.records import (
     DeliveryKind,
@@ -236,44 +233,30 @@ class Delivery:
             )
         base = {path: file.digest for path, file in self._base.items()}
         local = destination.read(versions.values(), previous.files)
-        current = without_stale_copies(list(versions.values()))
-        delivered = record.snapshot or {}
-        if key := self._choose_snapshot(record):
-            merge = plan_snapshot(versions[key], current, base | delivered, local)
-            incoming.select([record.sync_points[key].content])
-            record.snapshot, deletes = dict(versions[key].synchronized), True
-        else:
-            current = [version._replace(rewritten={*version.rewritten, *delivered}) for version in current]
-            merge = (plan_partial if record.missing else plan_merge)(current, base | delivered, local)
-            incoming.select(_snapshot_of(key).content for key in versions)
-            record.snapshot = None
-            deletes = not record.missing and any(version.is_finished for version in current)
+        plan = plan_delivery(self._job, record, previous, versions, base, local, incoming.staged)
+        merge, current = plan.merge, plan.versions
+        incoming.select(plan.contents)
         comparison = Comparison(current, base, merge.differing, incoming.staged)
-        if self._was_shipped and deletes:
+        if self._was_shipped and plan.deletes:
             shipped = destination.directories_before(self._job.info.created_at)
             merge.deleted_directories = [path for path in shipped if path not in incoming.directories]
-        in_place = base if record.snapshot is None else record.snapshot
-        record.outdated = {path: in_place[path] for _, path, _ in merge.held_back if path in in_place}
-        is_whole = not record.missing and record.snapshot is None
         is_output = self._kind == "output"
         try:
             empty = incoming.empty_directories if is_output else set()
             if previous.job != self._job.full_name:
                 destination.keep_displaced(merge, self._base, previous.job)
-            keeps_replaced = record.snapshot is not None or self._has_lost_machine(previous)
-            has_replaced = keeps_replaced and destination.keep_replaced(merge, record.job)
+            has_replaced = is_output and plan.keeps_replaced and destination.keep_replaced(merge, record.job)
             changes = destination.apply(merge, incoming.staged, incoming.directories, empty)
-            # Synchronized files are copies of each other, so their agreement shows nothing.
-            is_compared = self._is_base_known and is_whole and not record.sync_points
+            is_compared = self._is_base_known and plan.is_comparable
             agreement = comparison.describe_agreement() if is_compared else ""
             stored = f"Stored the {self._what} in {self._name}: {changes}. {agreement}"
             for message in (stored.rstrip(), *merge.notes):
                 self._report(message)
             if is_output:
                 destination.delete_other_versions()
-            lasting_for = "" if is_output and is_whole and self._is_requested else self._job.full_name
+            lasting_for = "" if is_output and plan.is_whole and self._is_requested else self._job.full_name
             destination.set_aside(merge, incoming.staged, comparison, lasting_for)
-            if has_replaced or not is_whole:
+            if has_replaced or not plan.is_whole:
                 self._report(explain_loss(self._job, self._name, merge, record, has_replaced=has_replaced))
             record.digests = [key for key in versions if key not in self._incomplete]
         finally:  # after an interruption, the files that were written must not count as the user's
@@ -282,26 +265,6 @@ class Delivery:
                 has_old_files = any(file.digest == base.get(path) for path, file in record.files.items())
                 record.recipe = (launch.stale_recipe if has_old_files else {}) or launch.recipe
             self._records.save_delivery(self._directory, record, self._kind)
-
-    def _choose_snapshot(self, record: DeliveryRecord) -> str | None:
-        """Return the output with the newest synchronized snapshot, if only that is known to be whole."""
-        points = record.sync_points
-        state = self._job.state
-        is_interrupted = state is not JobState.FINISHED and any(
-            point.is_interrupted for point in points.values()
-        )
-        # The return of a machine does not complete the checkpoint that its loss has cut short.
-        was_lost = record.snapshot is not None and state is JobState.FAILED
-        if self._job.has_fixed_ranks and (record.missing or is_interrupted or was_lost):
-            return max(points, key=lambda key: points[key].number, default=None)
-        return None
-
-    def _has_lost_machine(self, previous: DeliveryRecord) -> bool:
-        """Return whether a loss has failed the job, even if that machine has returned since."""
-        job = self._job
-        was_missing = previous.job == job.full_name and bool(previous.missing)
-        is_failure = self._kind == "output" and job.has_fixed_ranks and job.state is JobState.FAILED
-        return is_failure and (was_missing or job.was_cut_off)
 
     def _source(self, machines: list[Machine]) -> OutputSource:
         """Describe the best of the machines that have one and the same output."""

@@ -21,7 +21,7 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import FilesReply, JobState, JobStatus, Results
 from frogzmq.fabric.wire.runs import TrainingReport
 from frogzmq.fleet.local.processes import KILL_REPORT
-from frogzmq.fleet.remote.worker import failure_cause, lifecycle, spare_space
+from frogzmq.fleet.remote.worker import cooperation, failure_cause, lifecycle, spare_space
 from frogzmq.fleet.remote.worker.discovery import SizeMonitor
 from frogzmq.fleet.remote.worker.exports import Export
 from frogzmq.fleet.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
@@ -182,6 +182,8 @@ class Job:
             total_bytes=total,
             results=Results.FETCHED if was_fetched else self.results,
             other_files=record.other_files,
+            other_bytes=record.other_bytes,
+            ran_alone=record.ran_alone,
             devices=record.devices,
             arguments=visible_arguments(record.spec, record.order, viewer),
             duration_s=duration_s,
@@ -252,9 +254,10 @@ class Job:
 
     def _add_to_store(self, export: Export, other_files: bool) -> None:
         spare_space.release_if_needed(self._context.resources.directory)
-        reply = self.workspace.outputs.export(
-            export.report, other_files=other_files, is_interrupted=self.record.is_interrupted
-        )
+        reply = self.workspace.outputs.export(export.report, other_files=other_files)
+        if not other_files:
+            point = self.workspace.synced.export(is_interrupted=self.record.is_interrupted)
+            reply = reply.model_copy(update={"synchronized": point})
         self._context.resources.refresh_peer()
         with self._context.changed:
             export.reply = reply
@@ -288,6 +291,7 @@ class Job:
             record.ended_at = time.time()
             record.metrics = read_metrics(self.directory).model_copy(update={"curves": {}})
             record.training = read_report(self.directory)
+            record.ran_alone = record.starts > 0 and cooperation.ran_alone(self.directory)
             self._context.ask_workers()  # for the next queued job
             reason = record.reason
             if record.outcome is JobState.FAILED and not record.starts:

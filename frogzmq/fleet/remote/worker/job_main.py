@@ -12,10 +12,10 @@ import time
 from pathlib import Path
 
 from frogzmq.base.platform import children, terminal
-from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment, job_files_dir
 from frogzmq.fleet.commands import exit_on_error, report_unknown_variables
 from frogzmq.fleet.local.launcher import LaunchSpec, launch
-from frogzmq.fleet.remote.worker.processes import kill_job_processes, working_dir
+from frogzmq.fleet.remote.worker.processes import kill_job_processes
 
 EXIT_TIMEOUT_S = 10.0  # a killed process can be stuck in a driver
 POLL_INTERVAL_S = 0.05
@@ -37,7 +37,7 @@ def main(worker_pid: str, fields: str, *arguments: str) -> None:
 
     children.continue_under_reaper(lambda: _end_leftovers(directory))
     children.ExitWatch(int(worker_pid), abort, "frogzmq-worker")
-    os.chdir(working_dir(directory))
+    os.chdir(job_files_dir(directory))
     terminal.use_utf8_output()
     try:
         with exit_on_error():

@@ -118,6 +118,10 @@ class JobLog:
             offset = min(max(offset, start), self.size)
             return offset, bytes(self._unwritten[offset - start : offset - start + limit])
 
+    def times(self, start: int, end: int) -> list[tuple[int, float]]:
+        """Return offsets, and when the output from there on was written."""
+        return []
+
     def _path(self, offset: int, suffix: str = "log") -> Path:
         return self._directory / f"output-{offset}.{suffix}"
 

@@ -14,17 +14,14 @@ from pathlib import Path
 from frogzmq.base.platform import files
 from frogzmq.base.text import format_bytes, plural
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.fabric.store import holds
-from frogzmq.fabric.store.disk import MissingChunks, Store
+from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.scanning import Scan, Scope, inner_target, scan
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.launch import FilesReply, JobSpec, SyncPoint
-from frogzmq.fabric.wire.outputs import SyncRecord
+from frogzmq.fabric.wire.launch import FilesReply, JobSpec
 from frogzmq.fleet.remote.names import is_chunk, join_names
 from frogzmq.fleet.remote.project import is_environment
-from frogzmq.fleet.remote.snapshots import Snapshot, Tree, add_entries, add_snapshot
+from frogzmq.fleet.remote.snapshots import Snapshot, Tree, add_snapshot
 from frogzmq.fleet.remote.worker.validation import resolve_inside
-from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
 
 SUMMARY_CHARS = 400
 
@@ -110,55 +107,20 @@ class Outputs:
             parts.append(f"{top} ({count}{format_bytes(size)})")
         return limits.clip(join_names(parts), SUMMARY_CHARS)
 
-    def _synced(self) -> SyncedDirectory:
-        return SyncedDirectory(self._root.parent, self._spec.output, self._store)
-
-    def record_shipped(self) -> None:
-        """Make the shipped files the first snapshot of a job with ``--sync-output``, before it starts."""
-        directory = self._synced()
-        with self._store.hold(holds.IMPORT):
-            entries = directory.read()
-            bundle = directory.bundle(entries.values())
-            self._store.pin(bundle.digest)
-        directory.save(SyncRecord(entries=entries, bundle=bundle.digest))
-
-    def release_snapshot(self) -> None:
-        """Let the store evict the synchronized snapshot, if the job has one."""
-        with suppress(FrogError, OSError, ValueError):
-            if self._spec.sync_output:
-                directory = self._synced()
-                directory.prune()
-                self._store.unpin(directory.record.bundle)
-
-    def _export_snapshot(self, name: str, is_interrupted: bool) -> SyncPoint | None:
-        directory = self._synced()
-        try:
-            snapshot = add_entries(self._store, directory.record.entries, f"synchronized {name}")
-        except MissingChunks:  # it was evicted after a fetch
-            return None
-        is_interrupted |= directory.marker.exists()
-        return SyncPoint(number=directory.record.number, is_interrupted=is_interrupted, **snapshot._asdict())
-
-    def export(
-        self, progress: Callable[[int, int], None], *, other_files: bool, is_interrupted: bool = False
-    ) -> FilesReply:
+    def export(self, progress: Callable[[int, int], None], *, other_files: bool) -> FilesReply:
         """Add the results or the other files to the store, which refers to them in place."""
         path = self._root if other_files else self._root / self._spec.output
         name = f"{'other files' if other_files else 'output'} of {self._spec.full_name}"
         try:
             found = self._scan_others() if other_files else self._scan_results(lambda text: None)
             snapshot = add_snapshot(self._store, found, name, progress=progress)
-            is_synced = self._spec.sync_output and not other_files
-            point = self._export_snapshot(name, is_interrupted) if is_synced else None
         except FrogError as error:
             raise ConfigError(f"{error} The files remain in {path} on that machine.") from error
         omitted = ""
         if found.unusable:
             reasons = join_names(f"{path!r} ({why})" for path, why in sorted(found.unusable.items()))
             omitted = limits.clip(f"These files cannot be sent, and remain in {path} there: {reasons}.")
-        return FilesReply(
-            content=snapshot.content, attributes=snapshot.attributes, omitted=omitted, synchronized=point
-        )
+        return FilesReply(content=snapshot.content, attributes=snapshot.attributes, omitted=omitted)
 
     def delete_others(self) -> None:
         """Delete everything in the working directory that the results do not need. In doubt, it all stays."""

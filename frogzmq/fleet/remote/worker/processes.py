@@ -17,18 +17,18 @@ from frogzmq.errors import FrogError
 from frogzmq.fabric.client.local_connection import LocalConnection
 from frogzmq.fabric.config import (
     JOB_OUTPUT_VARIABLE,
-    JOB_WORK_DIRECTORY,
     QUEUED_JOB_VARIABLE,
     RESTARTED_VARIABLE,
     SWEEP_LINE_VARIABLE,
     WORKER_JOB_VARIABLE,
+    job_files_dir,
 )
 from frogzmq.fabric.runtime.control import ANSWER_TIMEOUT_S
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.wire.launch import JobSpec
 from frogzmq.fabric.wire.messages.stopping import TeamStopReply, WorkerStopRequest
 from frogzmq.fleet.local.queries import needs_other_machines
-from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE, Hooks, startup_path
+from frogzmq.integrations.programs.hooks import Hooks
 
 DRAIN_TIMEOUT_S = 5.0  # a process that has escaped can keep the output pipe open
 KILL_PASSES = 5  # a process can start another while it is being killed
@@ -41,10 +41,6 @@ class Installation(NamedTuple):
     python: Path
     env: Mapping[str, str]
     nproc: int
-
-
-def working_dir(directory: Path) -> Path:
-    return directory / JOB_WORK_DIRECTORY
 
 
 def launcher_arguments(spec: JobSpec, nproc: int) -> list[str]:
@@ -79,7 +75,7 @@ def _queue_variables(directory: Path, spec: JobSpec) -> dict[str, str]:
     if spec.sweep:
         variables[SWEEP_LINE_VARIABLE] = f"{spec.sweep.full_name}:{spec.sweep.line}"
         if spec.output:
-            variables[JOB_OUTPUT_VARIABLE] = os.path.realpath(working_dir(directory) / spec.output)
+            variables[JOB_OUTPUT_VARIABLE] = os.path.realpath(job_files_dir(directory) / spec.output)
     return variables
 
 
@@ -154,9 +150,7 @@ class JobProcesses:
         env = {**terminal.UTF8_ENVIRONMENT, **installation.env, WORKER_JOB_VARIABLE: os.fspath(directory)}
         env |= {"PYTHONUNBUFFERED": "1", RESTARTED_VARIABLE: str(int(is_restart))}
         env |= _queue_variables(directory, spec)
-        if spec.sync_output:
-            env |= {SYNC_OUTPUT_VARIABLE: spec.output, "PYTHONPATH": startup_path(env)}
-        env["PWD"] = os.path.realpath(working_dir(directory))  # as a shell would set it
+        env["PWD"] = os.path.realpath(job_files_dir(directory))  # as a shell would set it
         reader, writer = os.pipe()
         try:
             self._group = children.start_group(command, env, stdout=writer, stderr=writer)

@@ -50,6 +50,8 @@ class JobRecord(BaseModel):
     ended_at: float | None = None  # Unix time
     fetched: Results = Results.UNFETCHED  # applies only if the job has results
     other_files: str = ""  # a summary
+    other_bytes: int = 0
+    ran_alone: bool = False  # as in its ``JobStatus``
     is_trimmed: bool = False  # whether everything but the results and the log has been deleted
     exported: list[str] = []  # the digests under which its files were added to the store
     devices: list[int] = []  # with ``spec.gpus``, the positions of its accelerators among the worker's

@@ -409,7 +409,7 @@ class Worker:
             job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
             job.save()
             if request.is_complete and job.record.spec.sync_output:
-                self.context.in_background(job.workspace.outputs.release_snapshot, lambda error: None)
+                self.context.in_background(job.workspace.synced.release, lambda error: None)
 
     def _mark_recorded(self, sender: str, request: launch.RecordedRequest) -> None:
         """Release the logs of jobs, and the files of superseded attempts. Only their launcher may do that."""
@@ -505,9 +505,11 @@ class Worker:
         self._require_allowed(sender, request.type)
         offset, data = job.log.read(request.offset, limits.LOG_BYTES)
         status = job.status(peer_id_of(sender))
-        if len(data) * 4 // 3 + len(status.model_dump_json().encode()) > BODY_BYTES:
+        times = job.log.times(offset, offset + len(data))
+        reply = launch.LogReply(offset=offset, data=b"", size=job.log.size, times=times, status=status)
+        if len(data) * 4 // 3 + len(reply.model_dump_json().encode()) > BODY_BYTES:
             data = data[: limits.LOG_BYTES // 2]
-        return launch.LogReply(offset=offset, data=data, size=job.log.size, status=status)
+        return reply.model_copy(update={"data": data})
 
     def answer_poll(self, peer: PeerId, request: launch.PollRequest) -> launch.PollReply:
         """Answer a worker's poll with the jobs that list it. Only their recipients can read instructions."""

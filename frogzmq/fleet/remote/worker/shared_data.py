@@ -17,6 +17,7 @@ from pathlib import Path
 from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.store.checkout import restamp
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.wire.launch import Share
@@ -25,7 +26,6 @@ from frogzmq.fleet.remote.snapshots import Snapshot, Tree
 from frogzmq.fleet.remote.worker.checkouts import CONTENT, CheckoutCache
 from frogzmq.fleet.remote.worker.downloads import Downloader
 from frogzmq.fleet.remote.worker.outputs import move_into
-from frogzmq.fleet.remote.worker.processes import working_dir
 from frogzmq.fleet.remote.worker.validation import resolve_inside
 
 
@@ -35,7 +35,7 @@ class SharedData:
     def __init__(
         self, directory: Path, number: int, share: Share, cache: CheckoutCache, store: Store
     ) -> None:
-        self._root = working_dir(directory)
+        self._root = job_files_dir(directory)
         self._marker = directory / f"loan-{number}"  # has the name of the cache's entry
         self._written = directory / f"written-{number}"
         self._name = share.name

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import FrogError
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fleet.remote.names import join_names
-from frogzmq.fleet.remote.worker.processes import working_dir
 from frogzmq.fleet.remote.worker.records import JobRecord
 
 
@@ -80,7 +80,7 @@ def _unfetched_results(directories: Iterable[Path]) -> dict[str, int]:
     for directory in directories:
         record = JobRecord.load(directory)
         if record and record.outcome and record.starts and record.spec.output and record.fetched.must_be_kept:
-            path = working_dir(directory) / record.spec.output
+            path = job_files_dir(directory) / record.spec.output
             if os.path.lexists(path) and not record.is_superseded:
                 sizes[record.spec.full_name] += size_on_disk(path)
     return sizes

@@ -19,7 +19,7 @@ from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.client import job_metrics
 from frogzmq.fabric.client.store import StoreClient
-from frogzmq.fabric.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE
+from frogzmq.fabric.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE, job_files_dir
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.wire.launch import Device, JobSpec
@@ -34,8 +34,9 @@ from frogzmq.fleet.remote.worker.checkouts import CheckoutCache
 from frogzmq.fleet.remote.worker.devices import DeviceCache
 from frogzmq.fleet.remote.worker.downloads import Downloader
 from frogzmq.fleet.remote.worker.outputs import Outputs
-from frogzmq.fleet.remote.worker.processes import Installation, working_dir
+from frogzmq.fleet.remote.worker.processes import Installation
 from frogzmq.fleet.remote.worker.shared_data import SharedData
+from frogzmq.fleet.remote.worker.synced import SyncedOutput
 from frogzmq.fleet.remote.worker.validation import resolve_inside
 
 T = TypeVar("T")
@@ -103,7 +104,7 @@ class Workspace:
         self.cancel = threading.Event()
         self.has_files = False
         self._directory = directory
-        self._root = working_dir(directory)
+        self._root = job_files_dir(directory)
         self._spec = spec
         self._resources = resources
         self._note = note
@@ -114,6 +115,7 @@ class Workspace:
             for number, share in enumerate(spec.shares)
         ]
         self.outputs = Outputs(self._root, spec, resources.store)
+        self.synced = SyncedOutput(directory, spec, resources.store, note)
 
     def prepare(
         self, launcher: PeerId, *, has_run: bool, devices: Sequence[int] = (), resumes: str = ""
@@ -143,9 +145,6 @@ class Workspace:
             spare_space.allocate(resources.directory)
         models = self._fetch_files(downloader, has_run, resumes)
         self.has_files = True
-        if spec.sync_output:
-            self._report(f"Reading {spec.output}.", 0, 0)
-            self.outputs.record_shipped()
         env |= huggingface.prepare_cache(self._directory / "hf", models, env)
         is_command = not spec.module and names_command(self._root, spec.script)
         script = None if spec.module or is_command else self._root / spec.script
@@ -166,6 +165,7 @@ class Workspace:
         if is_command:
             environments.require_command(spec.script, python, self._root, spec.local_environment)
         env |= environments.variables(python, self._root, env)
+        env |= self.synced.prepare(env)
         self._report("Counting the accelerators.", 0, 0)
         nproc = (spec.nproc or len(devices)) if count is None else self._default_nproc(count, downloader)
         if inventory is not None:
@@ -198,6 +198,15 @@ class Workspace:
             )
         if not self._root.is_dir():
             raise ConfigError("The job's working directory is a file.")
+        if (share := spec.shipped_output) and not (self._root / share.name).exists():
+            output, target = Snapshot(share.digest, share.attributes), self._root / share.name
+
+            def write() -> None:
+                downloader.require(output.content)
+                downloader.write(output.content, share.name, target, is_cached=False)
+                Tree.read(self._resources.store, output).apply(target)
+
+            downloader.use(output.digests, share.name, write)
         for data in self._shared_data:
             data.take(downloader, self._note, has_run=has_run)
         return {model.name: cache.get(model.digest, model.name, downloader) for model in spec.models}
@@ -218,7 +227,7 @@ class Workspace:
 
     def _copy_output(self, earlier: Path, root: Path) -> None:
         """Copy the output of the attempt in ``earlier``. Moving it would lose it if this one cannot start."""
-        source = resolve_inside(working_dir(earlier), self._spec.output)
+        source = resolve_inside(job_files_dir(earlier), self._spec.output)
         if not source.is_dir():
             return
         self._note(f"{self._spec.output} has the files of the interrupted attempt, so the script can resume.")
@@ -262,7 +271,7 @@ class Workspace:
 
     def delete_files(self) -> None:
         """Delete everything but the job's record."""
-        self.outputs.release_snapshot()
+        self.synced.release()
         with suppress(OSError):  # so that a crash cannot leave a part of the results to be fetched
             files.replace(self._root, self._directory / "deleted")
         for path in list(self._directory.glob("*")):

@@ -20,7 +20,7 @@ from pathlib import Path
 from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import JOB_WORK_DIRECTORY
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.store import listing
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.importing import add_chunks, let_timestamps_settle
@@ -45,7 +45,7 @@ class SyncedDirectory:
     """
 
     def __init__(self, job_dir: Path, output: str, store: Store) -> None:
-        self.root = Path(os.path.realpath(job_dir / JOB_WORK_DIRECTORY), output)
+        self.root = Path(os.path.realpath(job_files_dir(job_dir)), output)
         self.marker = job_dir / "sync-incomplete"
         self._staging = job_dir / "sync-staging"
         self.bundle_name = f"synchronized output of job {job_dir.name}"

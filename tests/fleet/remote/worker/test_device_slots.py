@@ -7,13 +7,13 @@ import pytest
 from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import Device, JobSpec
 from frogzmq.fleet.remote import accelerators
 from frogzmq.fleet.remote.accelerators import Inventory, Kind
 from frogzmq.fleet.remote.environments import Canceled
 from frogzmq.fleet.remote.worker import devices, workspace
-from frogzmq.fleet.remote.worker.processes import working_dir
 from frogzmq.fleet.remote.worker.validation import check_spec
 
 CARD = Device(name="Card", memory_bytes=8 << 30)
@@ -46,8 +46,8 @@ def resources(tmp_path, monkeypatch):
 
 def prepare(resources, positions, *, is_canceled=False, **fields):
     directory = resources.directory / "job"
-    working_dir(directory).mkdir(parents=True, exist_ok=True)
-    (working_dir(directory) / "a.py").touch()
+    job_files_dir(directory).mkdir(parents=True, exist_ok=True)
+    (job_files_dir(directory) / "a.py").touch()
     job = workspace.Workspace(directory, SPEC.model_copy(update=fields), resources, Mock(), Mock())
     if is_canceled:
         job.cancel.set()

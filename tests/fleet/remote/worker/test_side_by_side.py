@@ -11,12 +11,12 @@ from support.running.waiting import DEADLINE_S
 from support.storage.stores import read_tree, write_tree
 from support.team.fake_members import connected_peers
 
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.scanning import Scope, scan
 from frogzmq.fabric.wire.launch import JobSpec, Share
 from frogzmq.fleet.remote.snapshots import add_snapshot
 from frogzmq.fleet.remote.worker.downloads import Downloader
-from frogzmq.fleet.remote.worker.processes import working_dir
 from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
 
 pytestmark = pytest.mark.integration
@@ -67,8 +67,8 @@ def test_jobs_that_download_the_same_files_at_once_each_get_them(tmp_path_factor
         with resources.store, ThreadPoolExecutor(JOBS) as pool:
             list(pool.map(lambda job: job.prepare(launcher, has_run=False), jobs))
             for each in directories:
-                assert read_tree(working_dir(each) / "data") == data
+                assert read_tree(job_files_dir(each) / "data") == data
             list(pool.map(lambda job: job.collect(has_run=False), jobs))
-            assert [read_tree(working_dir(each)) for each in directories] == [PROJECT] * JOBS
+            assert [read_tree(job_files_dir(each)) for each in directories] == [PROJECT] * JOBS
             assert resources.store.check(shared.content, read=True)
     assert notes == []

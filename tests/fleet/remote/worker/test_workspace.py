@@ -7,11 +7,11 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from frogzmq.errors import ConfigError, ContentNotFound
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.wire.launch import JobSpec
 from frogzmq.fleet.remote import accelerators
 from frogzmq.fleet.remote.environments import Canceled
 from frogzmq.fleet.remote.worker import downloads, spare_space
-from frogzmq.fleet.remote.worker.processes import working_dir
 from frogzmq.fleet.remote.worker.usage import size_on_disk
 from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
 
@@ -41,7 +41,7 @@ def resources(tmp_path):
 
 @pytest.fixture
 def job_dir(tmp_path):
-    root = working_dir(tmp_path / "job")
+    root = job_files_dir(tmp_path / "job")
     (root / "out").mkdir(parents=True)
     (root / "a.py").touch()
     return tmp_path / "job"

@@ -6,12 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import JobState, Results
 from frogzmq.fleet.commands import EXIT_ERROR
 from frogzmq.fleet.remote.launcher.fetching import Fetch
 from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import list_sweeps, require_same_protocol
+from frogzmq.fleet.remote.launcher.listing import Sweep, list_sweeps, require_same_protocol
 from frogzmq.fleet.remote.launcher.missing_files import explain_failure, suggest_sync_output
 from frogzmq.fleet.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
 from frogzmq.fleet.remote.launcher.recording import Recorder
@@ -25,6 +26,18 @@ class Destinations(NamedTuple):
 
     results: Path | None = None
     other_files: Path | None = None
+
+
+def check_destinations(job: Job | Sweep, destinations: Destinations, follow: bool) -> Destinations:
+    for option, path in zip(("--output", "--other-files"), destinations, strict=True):
+        if path is not None and path.exists() and not path.is_dir():
+            raise ConfigError(f"{option} {path}: This is not a directory.")
+    is_running = isinstance(job, Job) and job.is_active and job.state is not JobState.FINISHED
+    if any(destinations) and not follow and is_running:
+        raise ConfigError(f"Job {job.full_name} has not ended yet. Add -f to wait for its results.")
+    results, others = (path.absolute() if path else None for path in destinations)
+    # Without an output directory, whatever the job wrote is what the user wants.
+    return Destinations(results, others) if job.info.output else Destinations(None, others or results)
 
 
 def follow(session: Session, destinations: Destinations) -> int:
