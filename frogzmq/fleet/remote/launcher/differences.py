@@ -1,7 +1,7 @@
 """Tells the differences between the machines' results that matter from those that every healthy run has.
 
 Tensors and results must agree. What a trainer records about its own process, such as times, paths and
-devices, need not.
+devices, need not. Logs differ too: they get no warning, but every machine's version is kept.
 """
 
 from __future__ import annotations
@@ -31,6 +31,14 @@ _LIGHTNING_INDEX = re.compile(re.escape(INDEX_PREFIX) + "[0-9a-f]{16}")
 _LIGHTNING_KEY = b"pytorch-lightning_version"  # among the first keys of each of its checkpoints
 _BLOCK_BYTES = 1 << 20
 _CHECKPOINT = re.compile(rf"((.*/|)checkpoint-(\d{{1,18}})/){TEAM_MARKER}")
+_LOG = re.compile(
+    r"""(^|/)(
+        [^/]*\.(log(\.\d+)?|out|err|wandb) | events\.out\.tfevents\.[^/]*
+        | ([^/]*[-_.])?(logs?|stdout|stderr)([-_.][^/]*)?\.(txt|csv|jsonl)
+        | logs?/[^/]*\.txt | version_\d+/metrics\.csv
+    )$""",
+    re.VERBOSE,
+)
 _PEFT_CONFIG = "adapter_config.json"  # Its lists are sets, in an order that differs between processes.
 
 
@@ -51,8 +59,14 @@ class Comparison:
         self._complete = [version for version in versions if version.is_finished] or list(versions)
         machines = {version.machine for version in self._complete}
         matter = [choice for choice in differing if not self._is_equivalent(choice, staged)]
-        self._disagreeing = [choice for choice in matter if choice.machine in machines]
-        self._unfinished = [choice for choice in matter if choice.machine not in machines]
+        self._routine = {choice.path for choice in differing} - {choice.path for choice in matter}
+        results = [choice for choice in matter if not _LOG.search(choice.path)]
+        self._disagreeing = [choice for choice in results if choice.machine in machines]
+        self._unfinished = [choice for choice in results if choice.machine not in machines]
+
+    def is_routine(self, path: str) -> bool:
+        """Return whether any machine's version of a file will do, so that the others need not be kept."""
+        return path in self._routine or self._describes_machine(path)
 
     def describe_agreement(self) -> str:
         """Return a sentence if several machines have saved weights, and all of those are identical."""
