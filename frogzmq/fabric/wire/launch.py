@@ -533,6 +533,7 @@ class WorkerStatus(WireModel):
     """None until the worker has counted them."""
     memory_bytes: U63 | None = None
     free_disk_bytes: U63 | None = None
+    capacity_bytes: U63 | None = None  #: That space, and what its homes, caches and store hold.
     is_set_aside: bool = False  #: As in its ``Capacity``.
     health: Text = ""  #: Why it or its devices are set aside, and for how long; empty if none is.
     polled_by: Annotated[list[HexId], Field(max_length=limits.JOB_WORKERS)] | None = None

@@ -186,7 +186,8 @@ class Worker:
             return launch.Done()
 
     def _status(self, viewer: PeerId, request: launch.StatusRequest) -> launch.WorkerStatus:
-        no_space, max_bytes = self.storage.no_space(self.name), self.storage.max_content_bytes()
+        no_space, cached_bytes = self.storage.no_space(self.name), self.storage.cached_bytes()
+        store, free_bytes = self.context.resources.store, disk_of(self.storage.jobs_dir).free
         with self._changed:
             entries = self._queue.entries.items()
             specs = {job_id: entry.spec for job_id, entry in entries if not entry.progress.is_recorded}
@@ -203,14 +204,15 @@ class Worker:
                 unavailable=self.unavailable(),
                 draining=self.draining(),
                 no_space=no_space,
-                max_content_bytes=max_bytes,
+                max_content_bytes=store.max_bytes + cached_bytes,  # what is cached need not fit
                 jobs=[row for row in rows if row.id in self._jobs],
                 queue=[row for row in rows if row.id not in self._jobs],
                 has_more=len(rows) < len(ids),
                 version=__version__,
                 devices=self.occupancy.devices(),
                 memory_bytes=total_memory(),
-                free_disk_bytes=disk_of(self.storage.jobs_dir).free,
+                free_disk_bytes=free_bytes,
+                capacity_bytes=free_bytes + cached_bytes + self.storage.stored_bytes(),
                 is_set_aside=MACHINE in self.occupancy.set_aside(),
                 health=self.occupancy.describe_health(),
                 polled_by=self._queue.polled_by(),

@@ -240,11 +240,16 @@ class Storage:
             usage = self._usage = time.monotonic() + USAGE_LIFETIME_S, measured
         return limits.clip(f"{problem} {usage[1]} To free space, run `frogzmq worker clean` there.")
 
-    def max_content_bytes(self) -> int | None:
-        """Return a size that content cannot exceed. What is already cached need not fit into the store."""
+    def cached_bytes(self) -> int:
+        """Return the size of the content in the homes and the caches."""
         with suppress(FrogError):
-            return self._resources.store.max_bytes + self._resources.checkouts.size()
-        return None
+            return self._resources.checkouts.size()
+        return 0
+
+    def stored_bytes(self) -> int:
+        with suppress(FrogError):
+            return self._resources.store.used_bytes()
+        return 0
 
 
 def _is_wanted(job: Job) -> bool:
