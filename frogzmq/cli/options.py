@@ -39,16 +39,17 @@ Shares = Annotated[
         "--share",
         metavar="PATH",
         help="With --on: also ship this file or directory, even if it is ignored, or with hf:NAME a Hugging "
-        "Face model. Can be repeated.",
+        "Face model. The job's changes to it never reach your copy. Can be repeated.",
     ),
 ]
 OutputDir = Annotated[
     list[str] | None,
     typer.Option(
         "--output",
-        metavar="DIR",
-        help="With --on: a directory in the working directory that the script writes. It is shipped if it "
-        "exists, and brought back when the job ends.",
+        metavar="PATH",
+        help="With --on: the directory or file in the working directory that the script writes. It is "
+        "shipped if it exists, even if it is ignored, and brought back when the job ends. Other files that "
+        "the job writes come back too, up to 1 GiB, except for code, shared data and hidden paths.",
     ),
 ]
 Variables = Annotated[
@@ -80,11 +81,13 @@ Detach = Annotated[
     ),
 ]
 SyncOutput = Annotated[
-    bool,
+    bool | None,
     typer.Option(
-        "--sync-output",
-        help="With --on: give every machine the others' changes to the --output directory after each barrier "
-        "and each torch.distributed.checkpoint.save, for DDP and FSDP programs that expect a shared disk.",
+        "--sync-output/--no-sync-output",
+        show_default=False,
+        help="With --on: give every machine the others' changes to --output at each barrier and each "
+        "torch.distributed.checkpoint.save, as a shared disk would. This is the default for a job of a fixed "
+        "size without a team. With --sync-output, the job fails if that is not possible.",
     ),
 ]
 Queue = Annotated[
@@ -101,7 +104,8 @@ SweepFile = Annotated[
         "--sweep",
         metavar="FILE",
         help="With --on: queue one job for each line of arguments in this file. In the arguments, --output "
-        "and --env, {n} stands for the line's number.",
+        "and --env, {n} stands for the line's number. If --output has no {n}, that of line N comes back as "
+        "PATH/N.",
     ),
 ]
 New = Annotated[

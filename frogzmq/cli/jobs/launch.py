@@ -48,7 +48,7 @@ def launch(command: CommandLine, options: LaunchOptions) -> int:
 
 
 def _check_team_checkpoint(command: CommandLine, hooks: Hooks | None) -> None:
-    """Check that a team can resume. Each launch has a new directory, so a checkpoint there must come back."""
+    """Check that a team can resume. Its checkpoint must be in the output, or outside the project."""
     if hooks is None or hooks.mode != "team":
         return
     if hooks.checkpoint and not (PurePath(hooks.checkpoint).root or hooks.checkpoint.startswith("~")):
@@ -58,6 +58,6 @@ def _check_team_checkpoint(command: CommandLine, hooks: Hooks | None) -> None:
         )
     if not hooks.checkpoint and command.output is None:
         print_note(
-            "frogzmq run: warning: Without --output DIR, the results and the checkpoint are not brought "
-            "back, and this command cannot resume."
+            "frogzmq run: warning: Without --output DIR, the results and the checkpoint come back only up to "
+            "1 GiB, and this command may not be able to resume."
         )

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -18,7 +17,6 @@ from frogzmq.fabric.wire.reports import printable
 HASHED_BYTES = 64 << 20  # of a larger file, the rest counts only by its size
 SHARE_PREFIX = "the shared "  # starts the name of an entry for the data of --share
 _LISTED_ENTRIES = limits.RECIPE_ENTRIES - 3  # leaves room for the other files, the program and its arguments
-_NOTES = (".md", ".rst", ".log", ".out", ".ipynb")
 _RESUME_OPTION = re.compile(r"[-+]*resume([-_][\w-]*)?")
 _LOCAL_RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")  # torch.distributed.launch adds it
 
@@ -48,16 +46,6 @@ def describe_command(program: str, arguments: Sequence[str]) -> dict[str, str]:
 def identify_command(program: str, arguments: Sequence[str]) -> str:
     """Return the digest by which a command line finds its unfinished run."""
     return digest_words(list(describe_command(program, arguments).values()))
-
-
-def describe_files(root: Path, paths: Iterable[str]) -> dict[str, str]:
-    """Return an entry for each of these files in ``root``, and one for each directory that has the others."""
-    groups: defaultdict[str, list[str]] = defaultdict(list)
-    for path in sorted(paths):
-        if not path.startswith(".") and not path.endswith(_NOTES):
-            top, separator, _ = path.partition("/")
-            groups[top + separator] += [path, file_digests(root / path)[-1]]
-    return {name: digest_words(words) for name, words in groups.items()}
 
 
 def bounded(entries: Mapping[str, str]) -> dict[str, str]:

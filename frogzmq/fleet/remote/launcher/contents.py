@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -15,7 +15,7 @@ from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.listing import path_problem
 from frogzmq.fabric.store.scanning import Scan, Scope, inner_target, scan
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.launch import LocalEnvironment
+from frogzmq.fabric.wire.launch import JobSpec, LocalEnvironment
 from frogzmq.fleet.local.scripts import names_command, require_python_script
 from frogzmq.fleet.remote import huggingface, project
 from frogzmq.fleet.remote.dependencies.checking import Needs, check_dependencies
@@ -25,6 +25,7 @@ from frogzmq.fleet.remote.launcher import preflight
 from frogzmq.fleet.remote.launcher.elasticity import find_elastic_api
 from frogzmq.fleet.remote.launcher.fixed_names import refuse_fixed_names
 from frogzmq.fleet.remote.launcher.paths import Shipped, is_within, overlap, relative_to
+from frogzmq.fleet.remote.launcher.placement import Sizes
 from frogzmq.fleet.remote.launcher.preflight import Report
 from frogzmq.fleet.remote.launcher.sources import module_files
 from frogzmq.fleet.remote.launcher.stored_runs import is_unneeded
@@ -44,11 +45,37 @@ class CommandLine(NamedTuple):
     env: Sequence[str] = ()
 
 
-class SweepOutputs(NamedTuple):
-    """The output directories of a sweep, which take the place of the command's."""
+class Output(NamedTuple):
+    """Where one job writes its results."""
 
-    all: Sequence[str]
-    shipped: Mapping[str, Sequence[str]]  #: Those of the lines that are launched, with their arguments.
+    name: str  #: The path that the job sees.
+    local: str  #: The path on this machine. It differs if the lines of a sweep have the same ``name``.
+    arguments: Sequence[str] = ()  #: The job's.
+
+
+class SweepOutputs(NamedTuple):
+    """The outputs of a sweep, which take the place of the command's."""
+
+    all: Sequence[str]  #: The names in all of its lines.
+    shipped: Mapping[int, Output]  #: Those of the lines that are launched, by number.
+
+
+class ShippedOutput(NamedTuple):
+    """What one job starts with in its output."""
+
+    local: str = ""  #: As in ``Output``.
+    listing: Scan | None = None  #: None if it does not exist.
+
+    @property
+    def size(self) -> int:
+        return self.listing.size if self.listing else 0
+
+    def paths(self) -> list[str]:
+        """Return its files and links, relative to it. If it is a file, its path is empty."""
+        if self.listing is None:
+            return []
+        files = [entry.path for entry, _, _ in self.listing.sources if not entry.is_directory]
+        return [*files, *self.listing.links]
 
 
 class _Share(NamedTuple):
@@ -70,24 +97,31 @@ class Contents:
     """What a launch ships. Relative paths are POSIX paths in ``root``."""
 
     root: Path
-    project: Scan  # with the output directory
+    project: Scan  # without the outputs
     links: dict[str, str]  # those of the project, and their targets
     script: str
     search_path: list[str]  # the directories from which the script may import
-    input_files: list[str]  # the project's files, except for the results of any job
     shares: list[SharedPath]
     models: list[SharedPath]
-    output: str
-    output_files: dict[str, list[str]]  # and links, in each output directory that exists and relative to it
+    output: str  # empty for a sweep
+    outputs: dict[int, ShippedOutput]  # by the line of a sweep; 0 for any other job
     env: dict[str, str]
     ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
     local_environment: LocalEnvironment | None = None
 
+    def output_of(self, spec: JobSpec) -> ShippedOutput:
+        return self.outputs.get(spec.sweep.line if spec.sweep else 0, ShippedOutput())
+
     @property
-    def largest_bytes(self) -> int:
-        """The size of the largest part, which a worker's store must be able to hold."""
-        return max([self.project.size, *(part.size for part in (*self.shares, *self.models))])
+    def sizes(self) -> Sizes:
+        common = [self.project.size, *(part.size for part in (*self.shares, *self.models))]
+        outputs = [output.size for output in self.outputs.values()]
+        return Sizes(
+            largest_part=max(common + outputs),
+            largest_job=sum(common) + max(outputs, default=0),
+            total=sum(common + outputs),
+        )
 
 
 class LocalContext(NamedTuple):
@@ -96,7 +130,6 @@ class LocalContext(NamedTuple):
     root: Path  #: The working directory.
     env: Mapping[str, str]
     store: Store
-    has_received_results: Callable[[Path], bool]
 
 
 def check_contents(
@@ -109,9 +142,10 @@ def check_contents(
     """
     root, env = here.root.resolve(), here.env
     variables = read_variables(request, env)
-    output = "" if request.output is None else output_directory(root, request.output)
-    own_outputs = [output] if output else []
-    outputs = sweep or SweepOutputs(all=own_outputs, shipped=dict.fromkeys(own_outputs, request.arguments))
+    output = "" if request.output is None else output_path(root, request.output)
+    outputs = sweep or SweepOutputs([], {})
+    if output:
+        outputs = SweepOutputs([output], {0: Output(output, output, request.arguments)})
     texts = list(dict.fromkeys(request.shares))
     if len(texts) > limits.SHARES:
         raise ConfigError(f"--share can be given {limits.SHARES} times. Share a common directory instead.")
@@ -124,9 +158,10 @@ def check_contents(
     shipped = Shipped(root, selection, dict(shares), outputs.all)
     entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
     report_local_indexes(root, wanted, env, variables, report)
-    commands = {path: identify_command(request.script, words) for path, words in outputs.shipped.items()}
-    lister = _Lister(here.store, commands, {share.name for share in named}, report)
-    found, links, output_files = lister.project(shipped, selection)
+    lister = _Lister(here.store, root, {share.name for share in named}, report)
+    found = lister.project(shipped, selection)
+    results = {number: lister.output(own, request.script) for number, own in outputs.shipped.items()}
+    _check_store(here.store, found, sum(own.size for own in results.values()))
     search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
     if local:
         search_path += [path for editable in local.editables for path in editable.paths]
@@ -135,9 +170,7 @@ def check_contents(
     preflight.check_arguments(request.arguments, shipped, report)
     preflight.check_variables(variables, env, shipped, report)
     preflight.check_links(selection.skipped_links, report)
-    preflight.check_size(found, selection.files, report)
-    earlier_results = list(_earlier_results(root, selection, here.has_received_results))
-    preflight.check_earlier_results(earlier_results, report)
+    preflight.check_size(found, report)
     if sweep:
         refuse_fixed_names(root, shipped, entry_points, search_path)
     listed = [lister.share(share) for share in shares]
@@ -145,18 +178,13 @@ def check_contents(
     return Contents(
         root=root,
         project=found,
-        links=links,
+        links=selection.links,
         script=script_file or request.script,
         search_path=search_path,
-        input_files=[
-            path
-            for path in selection.files
-            if not any(is_within(path, results) for results in earlier_results)
-        ],
         shares=listed,
         models=[lister.model(model.name, model.root, model.files) for model in models],
         output=output,
-        output_files=output_files,
+        outputs=results,
         env=variables,
         ignored=preflight.describe_ignored(selection.ignored, shipped),
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
@@ -208,23 +236,28 @@ def _check_requirements(shipped: Shipped, script: Path | None, report: Report) -
     return needs
 
 
-def _earlier_results(
-    root: Path, selection: project.Selection, has_results: Callable[[Path], bool]
-) -> Iterable[str]:
-    for directory in selection.directories:
-        if has_results(root / directory) and any(is_within(file, directory) for file in selection.files):
-            yield directory
+def _check_store(store: Store, found: Scan, output_bytes: int) -> None:
+    """Check that this machine's store can hold the copies of the working directory and the outputs."""
+    if found.size + output_bytes <= store.max_bytes:
+        return
+    if output_bytes > found.size:
+        advice = f"The output has {format_bytes(output_bytes)}. Move what the job does not need out of it"
+    else:
+        largest = preflight.largest_entries(found)
+        advice = f"The largest entries are {largest}. Add what the job does not need to .gitignore"
+    raise ConfigError(
+        f"The working directory has {format_bytes(found.size + output_bytes)}, but the limit of this "
+        f"machine's store is {format_bytes(store.max_bytes)}. {advice}, or raise the peer's `store_bytes` "
+        "setting."
+    )
 
 
 class _Lister:
-    """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share.
+    """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share."""
 
-    ``outputs`` has the digest of the command for each output directory.
-    """
-
-    def __init__(self, store: Store, outputs: Mapping[str, str], named: set[str], report: Report) -> None:
+    def __init__(self, store: Store, root: Path, named: set[str], report: Report) -> None:
         self._store = store
-        self._outputs = outputs
+        self._root = root
         self._named = named
         self._report = report
         self._kept_sources = 0
@@ -232,40 +265,33 @@ class _Lister:
     def _scan(self, scope: Scope) -> Scan:
         return scan(scope, self._store.private_dirs, lambda text: self._report(f"warning: {text}"))
 
-    def project(
-        self, shipped: Shipped, selection: project.Selection
-    ) -> tuple[Scan, dict[str, str], dict[str, list[str]]]:
-        """Return the working directory's scan and links, and the files and links in each output directory."""
-        root, store = shipped.root, self._store
-        paths = [
-            path for path in selection.directories if not any(is_within(path, n) for n in shipped.shares)
-        ]
-        paths += selection.files
-        links, output_files = dict(selection.links), {}
-        for output in self._outputs:
-            if not (root / output).is_dir():
-                continue
-            results = self._results(output, os.path.realpath(root / output))
-            paths += [output, *(f"{output}/{source.entry.path}" for source in results.sources)]
-            links |= {f"{output}/{path}": target for path, target in results.links.items()}
-            names = [entry.path for entry, _, _ in results.sources if not entry.is_directory]
-            output_files[output] = [*names, *results.links]
-        found = self._scan(Scope(os.fspath(root), paths))
-        if found.size > store.max_bytes:
-            raise ConfigError(
-                f"The working directory has {format_bytes(found.size)}, but the limit of this machine's "
-                f"store is {format_bytes(store.max_bytes)}. The largest entries are "
-                f"{preflight.largest_entries(found)}. Add what the job does not need to .gitignore, or raise "
-                "the peer's `store_bytes` setting."
-            )
-        preflight.check_credentials(found, "", list(output_files), self._named, self._report)
-        return found, links, output_files
+    def project(self, shipped: Shipped, selection: project.Selection) -> Scan:
+        """List the selected paths, and the existing parents of the outputs, even if those are ignored."""
+        parents = {parent.as_posix() for output in shipped.outputs for parent in Path(output).parents[:-1]}
+        directories = [*selection.directories, *(path for path in parents if (self._root / path).is_dir())]
+        apart = (*shipped.shares, *selection.links)
+        paths = [path for path in directories if not any(is_within(path, name) for name in apart)]
+        found = self._scan(Scope(os.fspath(self._root), [*paths, *selection.files]))
+        preflight.check_credentials(found, "", self._named, self._report)
+        return found
 
-    def _results(self, output: str, directory: str) -> Scan:
+    def output(self, output: Output, script: str) -> ShippedOutput:
+        if (self._root / output.local).exists():
+            found = self._results(output.local, identify_command(script, output.arguments))
+            preflight.check_credentials(found, output.local, self._named, self._report)
+            return ShippedOutput(output.local, found)
+        # A new line of a sweep finds the common directory empty, unless the other lines have written files.
+        common = self._root / output.name
+        if common.is_dir() and not _has_files_of_lines(common):
+            return ShippedOutput(output.local, self._scan(Scope(os.path.realpath(common), only=())))
+        return ShippedOutput(output.local)
+
+    def _results(self, output: str, command: str) -> Scan:
+        directory = os.path.realpath(self._root / output)
         outer: list[str] = []
 
         def excludes(path: str, entry: os.DirEntry[str]) -> bool:
-            if project.is_left_out(entry) or is_unneeded(Path(directory, path), self._outputs[output]):
+            if project.is_left_out(entry) or (entry.name == "chunks" and is_unneeded(Path(entry), command)):
                 return True
             is_outer = entry.is_symlink() and inner_target(directory, path) is None
             if is_outer:
@@ -284,7 +310,7 @@ class _Lister:
         root = os.path.realpath(share.path)
         scope = Scope(root, excludes=lambda _, entry: project.is_left_out(entry), keeps_links=True)
         found = self._scan(scope)
-        preflight.check_credentials(found, share.name, (), self._named, self._report)
+        preflight.check_credentials(found, share.name, self._named, self._report)
         return self._shared(share.name, found)
 
     def model(self, name: str, root: Path, files: list[str] | None) -> SharedPath:
@@ -297,6 +323,11 @@ class _Lister:
         return SharedPath(name, found.scope, found.size, found)
 
 
+def _has_files_of_lines(directory: Path) -> bool:
+    with os.scandir(directory) as entries:
+        return next((entry.is_file() for entry in entries if entry.name.isdigit()), False)
+
+
 def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:
     name, has_value, value = text.partition("=")
     if not (name.isascii() and name.isidentifier() and len(name) <= limits.NAME_CHARS):
@@ -306,25 +337,28 @@ def _variable(text: str, env: Mapping[str, str]) -> tuple[str, str]:
     return name, value if has_value else env[name]
 
 
-def output_directory(root: Path, text: str) -> str:
+def output_path(root: Path, text: str) -> str:
     """Return the value of --output as a POSIX path in ``root``, which has no links."""
     output = relative_to(root, text)
     if output is None or output == ".":
         raise ConfigError(
-            f"--output {text}: Name a directory inside the working directory, such as --output results, and "
+            f"--output {text}: Name a path inside the working directory, such as --output results, and "
             "let the script write to that relative path."
         )
     if problem := path_problem(output):
-        raise ConfigError(f"--output {text}: This directory cannot be used, because {problem}.")
+        raise ConfigError(f"--output {text}: This path cannot be used, because {problem}.")
     existing = next(path for path in (root / output, *(root / output).parents) if os.path.lexists(path))
+    if existing == root / output and existing.is_file():
+        existing = existing.parent
     if not existing.is_dir():
         raise ConfigError(f"--output {text}: {existing} is not a directory.")
     if not os.access(existing, os.W_OK):
         raise ConfigError(
             f"--output {text}: The results could not be stored, because {existing} is read-only."
         )
-    if any(map(project.is_never_shipped, output.split("/"))) or project.is_environment(root / output):
-        raise ConfigError(f"--output {text}: This directory is never shipped. Choose another one.")
+    is_reserved = any(project.is_never_shipped(n) or project.is_own_directory(n) for n in output.split("/"))
+    if is_reserved or project.is_environment(root / output):
+        raise ConfigError(f"--output {text}: This path is never shipped. Choose another one.")
     return output
 
 
@@ -405,7 +439,8 @@ def _entry_points(request: CommandLine, shipped: Shipped) -> list[str]:
         paths = [script]
     for path in paths:
         if output := shipped.output_with(path):
-            raise ConfigError(f"--output {output} contains {path}. Choose a directory for results only.")
+            relation = "is the script" if output == path else f"contains {path}"
+            raise ConfigError(f"--output {output} {relation}. Choose a path for results only.")
         if not shipped.covers(path):
             raise ConfigError(
                 f"{path} would not be shipped, because it is ignored by .gitignore, is in a virtual "

@@ -14,13 +14,21 @@ from frogzmq.fleet.remote.names import quote, quote_job
 from frogzmq.fleet.remote.slots import allocate, count_gpus
 
 
+class Sizes(NamedTuple):
+    """The bytes that a launch ships."""
+
+    largest_part: int = 0  #: The working directory, an output, a shared path or a model.
+    largest_job: int = 0  #: All parts that one job needs.
+    total: int = 0  #: The parts of all its jobs.
+
+
 class Demand(NamedTuple):
     """The machines that the user has asked for."""
 
     is_elastic: bool
     is_named: bool  #: Whether the machines were named, instead of ``all``.
     nnodes: tuple[int, int] | None = None
-    largest_bytes: int = 0  #: The size of the largest directory that is shipped.
+    sizes: Sizes = Sizes()
     gpus: int = 0  #: On each machine. With 0, the job needs the whole machine.
     gpu_memory_bytes: int | None = None
 
@@ -56,11 +64,13 @@ def _check_refusal(answer: WorkerStatus | Absence, demand: Demand) -> WorkerStat
 
 def _too_small(status: WorkerStatus, demand: Demand) -> str:
     """Return why a worker could not run the job even if it were free, or an empty string."""
-    if status.max_content_bytes is not None and demand.largest_bytes > status.max_content_bytes:
+    if status.max_content_bytes is not None and demand.sizes.largest_part > status.max_content_bytes:
         return (
-            f"The job ships a directory of {format_bytes(demand.largest_bytes)}, which exceeds the limit of "
-            "its store. Raise the peer's `store_bytes` setting there, or share the data in parts."
+            f"The job ships a directory of {format_bytes(demand.sizes.largest_part)}, which exceeds the "
+            "limit of its store. Raise the peer's `store_bytes` setting there, or share the data in parts."
         )
+    if problem := _exceeds_disk(status, demand.sizes.largest_job):
+        return problem
     if status.devices is not None and demand.gpus > len(status.devices):
         return f"It has {count_gpus(len(status.devices))}, but --gpus asks for {demand.gpus}."
     if status.devices is not None and (needed := demand.gpu_memory_bytes):
@@ -69,6 +79,16 @@ def _too_small(status: WorkerStatus, demand: Demand) -> str:
             text = f"It has {count_gpus(count)} with the {format_bytes(needed)} that --gpu-memory asks for."
             return f"{text} To use only those, pass --gpus {count}." if count else text
     return ""
+
+
+def _exceeds_disk(status: WorkerStatus, size: int) -> str:
+    """The worker's homes, caches and store count as space, because it can reuse or evict what they hold."""
+    if status.capacity_bytes is None or size <= status.capacity_bytes:
+        return ""
+    return (
+        f"The launch ships {format_bytes(size)}, but its disk has space for at most "
+        f"{format_bytes(status.capacity_bytes)}. Free some space there, or ship less."
+    )
 
 
 def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str) -> Placement:
@@ -141,7 +161,11 @@ def place_in_queue(
     if (count := min(len(answers) - len(unable), limits.JOB_WORKERS)) < needed:
         problem = f"--nnodes asks for {needed} machines, but only {count}" if count else "No worker"
         raise ConfigError(f"{problem} can run the job.{_lines(unable)}")
-    full = {machine: text for machine, status in workers.items() if (text := _lacks_space(status, jobs))}
+    full = {
+        machine: text
+        for machine, status in workers.items()
+        if (text := _lacks_space(status, jobs) or _exceeds_disk(status, demand.sizes.total))
+    }
     keepers = [machine for machine in workers if machine not in full and machine not in too_small]
     if not keepers:
         raise ConfigError(f"A queue needs a worker that stores it, but none can.{_lines(reasons | full)}")

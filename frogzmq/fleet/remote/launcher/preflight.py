@@ -15,7 +15,7 @@ from frogzmq.fabric.store.scanning import Scan
 from frogzmq.fabric.wire.launch import JobSpec, WorkerStatus
 from frogzmq.fleet.remote.accelerators import selects_devices
 from frogzmq.fleet.remote.launcher.machines import Absence, Machine
-from frogzmq.fleet.remote.launcher.paths import Shipped, is_within, relative_to
+from frogzmq.fleet.remote.launcher.paths import Shipped, relative_to
 from frogzmq.fleet.remote.names import join_names, quote
 from frogzmq.fleet.remote.project import is_environment
 
@@ -24,7 +24,6 @@ LARGE_PROJECT_FILES = 20_000
 MAX_IGNORED = 8  # that are named
 MAX_KEY_BYTES = 64 << 10
 
-MIN_SWEEP_DIRECTORIES = 3
 # Scripts often have their own --output, --env or --gpus.
 LAUNCH_OPTIONS = {
     "--detach",
@@ -162,27 +161,18 @@ def check_links(links: Iterable[str], report: Report) -> None:
         )
 
 
-def check_credentials(
-    found: Scan, share: str, outputs: Sequence[str], named: Container[str], report: Report
-) -> None:
-    """Check the working directory, or what is shared as ``share``. Skip the ``named`` paths."""
+def check_credentials(found: Scan, part: str, named: Container[str], report: Report) -> None:
+    """Check the working directory, or the output or shared directory ``part``. Skip the ``named`` paths."""
     paths = [
         entry.path
         for entry, _, _ in found.sources
         if entry.path and not entry.is_directory and _is_credential(found.scope.root, entry.path)
-        if posixpath.join(share, entry.path) not in named
+        if posixpath.join(part, entry.path) not in named
     ]
     if not paths:
         return
-    if share:
-        names = list_some([f"{share}/{path}" for path in paths])
-        remedy = f"move them out of {share}"
-    else:
-        names = list_some(paths)
-        remedy = "add them to .gitignore"
-        affected = [output for output in outputs if any(is_within(path, output) for path in paths)]
-        if affected:
-            remedy += f", or move them out of {list_some(affected)}"
+    names = list_some([posixpath.join(part, path) for path in paths])
+    remedy = f"move them out of {part}" if part else "add them to .gitignore"
     report(
         f"warning: These files usually hold credentials, and are about to be sent to the workers: {names}. "
         f"To leave them out, {remedy}. If the job needs one, name it with --share, which silences this "
@@ -204,20 +194,6 @@ def _is_credential(root: str, path: str) -> bool:
     return is_key or full.endswith(_CREDENTIAL_PATHS)
 
 
-def check_earlier_results(directories: Iterable[str], report: Report) -> None:
-    """Warn about shipped results of other jobs. A sweep's directories get one warning for their parent."""
-    found = list(directories)
-    counts = Counter(map(posixpath.dirname, found))
-    parents = {parent for parent, count in counts.items() if parent and count >= MIN_SWEEP_DIRECTORIES}
-    for directory in [*sorted(parents), *(path for path in found if posixpath.dirname(path) not in parents)]:
-        report(
-            f"warning: {directory} has the results of "
-            f"{'other jobs' if directory in parents else 'another job'}, and is shipped with the working "
-            f"directory. To leave it out, add /{directory}/ to .gitignore. If the script reads it, add "
-            f"--share {quote(directory)}."
-        )
-
-
 def largest_entries(found: Scan, *, by_count: bool = False) -> str:
     """Name the three largest files and directories at the top of a directory."""
     amounts: Counter[str] = Counter()
@@ -231,15 +207,13 @@ def largest_entries(found: Scan, *, by_count: bool = False) -> str:
     )
 
 
-def check_size(project: Scan, files: Sequence[str], report: Report) -> None:
-    """Warn about a large project. ``files`` exclude the output directory, which is large for a reason."""
-    names = set(files)
-    own = Scan(project.scope, project.info, [item for item in project.sources if item.entry.path in names])
-    size = sum(source.entry.size for source in own.sources)
-    if size > LARGE_PROJECT_BYTES or len(files) > LARGE_PROJECT_FILES:
-        largest = largest_entries(own, by_count=size <= LARGE_PROJECT_BYTES) or "single files"
+def check_size(project: Scan, report: Report) -> None:
+    """Warn about a large project."""
+    size, count = project.size, sum(not source.entry.is_directory for source in project.sources)
+    if size > LARGE_PROJECT_BYTES or count > LARGE_PROJECT_FILES:
+        largest = largest_entries(project, by_count=size <= LARGE_PROJECT_BYTES) or "single files"
         report(
-            f"warning: The working directory has {len(files):,} files with {format_bytes(size)}, which are "
+            f"warning: The working directory has {count:,} files with {format_bytes(size)}, which are "
             f"copied for every launch. The largest entries are {largest}. Pass data with --share, which "
             "avoids the copies, and add anything that the job does not need to .gitignore."
         )

@@ -47,10 +47,11 @@ def is_unneeded(path: Path, command: str) -> bool:
     return all(run.directory != path.parent for run in (*own, *latest))
 
 
-def refuse_edited_run(root: Path, spec: JobSpec, paths: list[str]) -> None:
+def refuse_edited_run(root: Path, spec: JobSpec, output: str, paths: list[str]) -> None:
     """Raise ``ConfigError`` if the job's code or data differ from those of its command's unfinished run.
 
-    Only the script knows its settings, so an edit of those is refused too. ``paths`` are in the job's output.
+    Only the script knows its settings, so an edit of those is refused too. ``paths`` are in ``output``, which
+    is the local path of the job's output.
     """
     has_own_option = recipes.experiment_arguments(spec.arguments) != spec.arguments
     if spec.choice is not RunChoice.DEFAULT or has_own_option:
@@ -59,7 +60,7 @@ def refuse_edited_run(root: Path, spec: JobSpec, paths: list[str]) -> None:
     seed = Hooks.decode(spec.hooks).seed if spec.hooks else None
     own: defaultdict[tuple[str, int], list[StoredRun]] = defaultdict(list)  # by directory and loop
     for prefix in sorted(checkpoint_directories(paths)):
-        shown = Path(spec.output, prefix)
+        shown = Path(output, prefix)
         if shown.parent.name != SET_ASIDE_DIRECTORY:
             for run in without_copies(list_runs(root / shown)):
                 if _has_command(run, command) and run.record.allows_seed(seed) and run.position.step:

@@ -11,7 +11,6 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep
-from frogzmq.fleet.remote.names import quote
 
 NUMBER = "{n}"
 RERUN_STATES = (JobState.FAILED, JobState.STOPPED, JobState.QUEUED, "unknown")
@@ -25,15 +24,6 @@ class Line(NamedTuple):
     arguments: list[str]
     output: str
     env: dict[str, str]
-
-
-def require_own_outputs(output: str | None) -> None:
-    if output is not None and NUMBER not in output:
-        pattern = quote(f"{output.rstrip('/')}/{NUMBER}")
-        raise ConfigError(
-            f"--output {output}: All lines of the sweep would share this directory. Write --output "
-            f"{pattern}, and pass the same to the script. {NUMBER} stands for the line's number."
-        )
 
 
 def expand(lines: Lines, common: Sequence[str], output: str, env: Mapping[str, str]) -> dict[int, Line]:
@@ -88,8 +78,8 @@ def require_in_place(numbers: Collection[int], lines: Lines, before: Lines, file
         raise ConfigError(f"--rerun: Line {missing[0]} of {file} has no arguments. {advice}")
 
 
-def refuse_other_runs(conflicts: Mapping[int, Job]) -> None:
-    """Refuse lines whose output directories are those of the given jobs, from which they could resume."""
+def refuse_other_runs(conflicts: Mapping[int, Job], outputs: Mapping[int, str]) -> None:
+    """Refuse lines whose local ``outputs`` are those of the given jobs, from which they could resume."""
     for number, job in conflicts.items():
         if job.is_active:
             problem = f"which has not ended. {job.stop_advice} Or"
@@ -101,6 +91,6 @@ def refuse_other_runs(conflicts: Mapping[int, Job]) -> None:
         others = list_some([other for other in conflicts if other != number])
         also = f" The same applies to these lines: {others}." if others else ""
         raise ConfigError(
-            f"Line {number} would write to {job.info.output}, which is for the results of job "
+            f"Line {number} would write to {outputs[number]}, which is for the results of job "
             f"{job.full_name}, {problem} choose another --output.{also} Nothing was queued."
         )

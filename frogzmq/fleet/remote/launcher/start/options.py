@@ -34,13 +34,13 @@ class LaunchOptions(NamedTuple):
     time_limit_s: float | None = None
     gpu_memory_bytes: int | None = None
     choice: RunChoice = RunChoice.DEFAULT
-    sync_output: bool = False
+    sync_output: bool | None = None
 
     def demand(self, contents: Contents) -> Demand:
         """Return the machines that the job needs. Without ``--nnodes``, a queued job gets one."""
         size = (self.size or (1, 1)) if self.is_queued else self.size
         is_elastic, is_named = self._is_elastic(contents), not self.is_all
-        return Demand(is_elastic, is_named, size, contents.largest_bytes, self.gpus, self.gpu_memory_bytes)
+        return Demand(is_elastic, is_named, size, contents.sizes, self.gpus, self.gpu_memory_bytes)
 
     def _is_elastic(self, contents: Contents) -> bool:
         if self.hooks is not None:

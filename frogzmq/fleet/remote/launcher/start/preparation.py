@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
 from collections.abc import Iterable
@@ -9,6 +10,8 @@ from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from typing import Protocol
+
+from blake3 import blake3
 
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.store import StoreClient
@@ -23,8 +26,9 @@ from frogzmq.fleet.remote.launcher.contents import (
     Contents,
     LocalContext,
     check_contents,
-    output_directory,
+    output_path,
 )
+from frogzmq.fleet.remote.launcher.destination import job_versions
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.fetching import (
     fetch_previous_results,
@@ -33,10 +37,9 @@ from frogzmq.fleet.remote.launcher.fetching import (
 )
 from frogzmq.fleet.remote.launcher.listing import launch_name, list_jobs
 from frogzmq.fleet.remote.launcher.machines import Machine
-from frogzmq.fleet.remote.launcher.provenance import describe_inputs, record_outputs
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
-from frogzmq.fleet.remote.launcher.shipping import Shipment, add_contents
+from frogzmq.fleet.remote.launcher.shipping import add_contents
 from frogzmq.fleet.remote.launcher.start.direct import DirectStart
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 from frogzmq.fleet.remote.launcher.start.queueing import QueuedStart, survey_for_queue
@@ -79,7 +82,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
             command = plan.command
         elif command.output is not None:  # the script may need the previous results to resume
             root = Path.cwd().resolve()
-            output = output_directory(root, command.output)
+            output = output_path(root, command.output)
             if awaited := records.awaited(root / output):
                 if records.was_deleted(awaited.id, awaited.job):
                     leave_deleted_results(records, awaited, output, display)
@@ -87,7 +90,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
                     fetch_previous_results(connect(), awaited, output, display)
                 awaited_id = awaited.id
 
-        here = LocalContext(Path.cwd(), environment(), store, records.result_directories())
+        here = LocalContext(Path.cwd(), environment(), store)
         contents = check_contents(command, here, display.say, plan.outputs if plan else None)
         draft = draft_spec(command, contents, options)
         specs = plan.specs(draft) if plan else [draft]
@@ -106,16 +109,16 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
             Recorder(cluster, display.say).record(list_jobs(start.answers))  # before this job displaces one
         _warn(draft, contents, options, display)
         shipment = add_contents(store, contents, stack, display.progress)
-        recipe = describe_inputs(contents, shipment, options.sweep)
-        specs = [spec.model_copy(update={"recipe": recipe}) for spec in specs]
+        specs = [shipment.add_to(spec) for spec in specs]
+        _check_sizes(cluster, specs)  # again, because the digests take space too
         if options.is_queued or options.detach:  # otherwise the script's own, exact answer arrives soon
             for spec in specs:
-                refuse_edited_run(contents.root, spec, contents.output_files.get(spec.output, []))
-        record_outputs(records, contents, specs, display.say, has_team=options.has_team(contents))
-        specs = _complete(cluster, store, specs, shipment, contents, start)
-        if not options.has_team(contents):
-            _warn_about_separate_copies(specs[0], contents, display)
-        code = start.run(specs, shipment.size, display)
+                own = contents.output_of(spec)
+                refuse_edited_run(contents.root, spec, own.local, own.paths())
+        for spec in specs:
+            _record_output(records, spec, contents, display)
+        specs = _complete(cluster, store, specs, contents, start)
+        code = start.run(specs, contents.sizes.total, display)
         cluster.history.prune()
         return code
 
@@ -128,10 +131,12 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions)
     """Return the job without its content and machines, so that it can be checked early."""
     demand = options.demand(contents)
     min_nodes, max_nodes = demand.nnodes or (1, 1)
+    can_synchronize = bool(contents.outputs) and not (demand.is_elastic or options.has_team(contents))
     spec = JobSpec(
         id=secrets.token_hex(16),
         name=options.name or launch_name(Path(command.script).name),
         created_at=time.time(),
+        project_id=blake3(os.fsencode(contents.root)).hexdigest(16),
         project="0" * 64,
         script=contents.script,
         module=command.module,
@@ -153,22 +158,32 @@ def draft_spec(command: CommandLine, contents: Contents, options: LaunchOptions)
         keeps_log=True,
         hooks=options.hooks.encode() if options.hooks else "",
         choice=options.choice,
-        sync_output=options.sync_output,
+        sync_output=can_synchronize if options.sync_output is None else options.sync_output,
+        is_sync_optional=can_synchronize and options.sync_output is None,
     )
     check_spec(spec)
     if options.sync_output:
-        _check_sync_output(command, spec, options.has_team(contents))
+        _check_sync_output(spec, contents, options.has_team(contents))
+    if options.hooks and options.hooks.mode == "team" and not options.hooks.checkpoint:
+        _require_directories(contents, "--team keeps its checkpoint there")
     return spec
 
 
-def _check_sync_output(command: CommandLine, spec: JobSpec, has_team: bool) -> None:
+def _require_directories(contents: Contents, reason: str) -> None:
+    for output in contents.outputs.values():
+        if (contents.root / output.local).is_file():
+            raise ConfigError(f"--output must name a directory, because {reason}. {output.local} is a file.")
+
+
+def _check_sync_output(spec: JobSpec, contents: Contents, has_team: bool) -> None:
     if has_team or spec.elastic:
         raise ConfigError(
             "--sync-output needs a job of a fixed size without a team, such as DDP or FSDP. A team's members "
             "get its state from each other, and need no shared disk. Leave out --sync-output."
         )
-    if command.output is None:
+    if not contents.outputs:
         raise ConfigError("--sync-output needs --output DIR, which is the directory that it synchronizes.")
+    _require_directories(contents, "--sync-output synchronizes one")
     if spec.retries:
         raise ConfigError(
             "--sync-output cannot be combined with --retries, because a retry's machines could start from "
@@ -191,38 +206,40 @@ def _warn(spec: JobSpec, contents: Contents, options: LaunchOptions, display: Di
         display.say(contents.ignored)
 
 
-def _warn_about_separate_copies(spec: JobSpec, contents: Contents, display: Display) -> None:
-    shipped = [output for output, paths in contents.output_files.items() if paths]
-    if shipped and spec.max_nodes > 1 and not spec.elastic and not spec.sync_output:
+def _record_output(records: Records, spec: JobSpec, contents: Contents, display: Display) -> None:
+    """Remember the files that a job starts with. Warn about those whose newer versions were held back."""
+    if not spec.output:
+        return
+    output = contents.output_of(spec)
+    records.save_launch(spec.id, contents.root, output.local, output.paths())
+    delivery = records.delivery(contents.root / output.local)
+    if not delivery.outdated or not (launch := records.launch(spec.id)):
+        return
+    if older := [path for path, file in launch.shipped.items() if file.digest == delivery.outdated.get(path)]:
         display.say(
-            f"warning: Each machine gets its own copy of the earlier results in {join_names(shipped)}. If a "
-            "rank reads what another machine saves there, it gets the earlier file, unless you add "
-            "--sync-output."
+            f"warning: This launch ships the older versions of {join_names(older)}. The newer ones may be "
+            f"parts of an incomplete checkpoint, and are in {job_versions(output.local, delivery.job)}."
         )
 
 
 def _complete(
-    cluster: Cluster, store: Store, specs: list[JobSpec], shipment: Shipment, contents: Contents, start: Start
+    cluster: Cluster, store: Store, specs: list[JobSpec], contents: Contents, start: Start
 ) -> list[JobSpec]:
-    """Have the peer serve the content, record the launch, and return the jobs with content and machines."""
+    """Have the peer serve the content, record the launch, and return the jobs with their machines."""
     with StoreClient(cluster.calls.directory) as client:
         client.refresh()
-    content = {
-        "project": shipment.project.content,
-        "project_attributes": shipment.project.attributes,
-        "shares": shipment.shares,
-        "models": shipment.models,
-    }
-    first = specs[0].model_copy(update=content)
+    first = specs[0]
     check_spec(first)
     launch_id = (first.sweep or first).id
-    cluster.records.pin(store, launch_id, first.digests)
+    cluster.records.pin(store, launch_id, {digest for spec in specs for digest in spec.digests})
     try:
         machines, expected = start.assign(launch_id)
     except ConfigError:
         cluster.records.unpin(store, launch_id)
         raise
-    specs = [spec.model_copy(update=content | machines) for spec in specs]
+    if first.is_sync_optional and machines.get("max_nodes", first.max_nodes) == 1:
+        machines |= {"sync_output": False, "is_sync_optional": False}  # its ranks have one disk
+    specs = [spec.model_copy(update=machines) for spec in specs]
     _record_launch(cluster.records, specs[0], contents, expected)
     return specs
 

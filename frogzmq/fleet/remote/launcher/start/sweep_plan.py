@@ -13,12 +13,19 @@ from frogzmq.fabric.wire.launch import JobSpec, JobState, Results, SweepLine
 from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fleet.remote.launcher import listing, preflight, sweeps
 from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
-from frogzmq.fleet.remote.launcher.contents import CommandLine, SweepOutputs, output_directory, read_variables
+from frogzmq.fleet.remote.launcher.contents import (
+    CommandLine,
+    Output,
+    SweepOutputs,
+    output_path,
+    read_variables,
+)
 from frogzmq.fleet.remote.launcher.display import Display
-from frogzmq.fleet.remote.launcher.fetching import Fetch, latest_jobs
+from frogzmq.fleet.remote.launcher.fetching import Fetch
 from frogzmq.fleet.remote.launcher.history import History, Launch
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.recording import Recorder
+from frogzmq.fleet.remote.launcher.records import Records
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 from frogzmq.fleet.remote.launcher.stopping import Stopper, needs_stop
 from frogzmq.fleet.remote.launcher.sweep_file import read_sweep
@@ -48,24 +55,42 @@ class SweepPlan:
                 f"--sweep {self._file}: This is the script. Name a file with one line of arguments for each "
                 "job."
             )
-        sweeps.require_own_outputs(command.output)
         variables = read_variables(command, environment())
         lines = sweeps.expand(self._text, command.arguments, command.output or "", variables)
         self.lines = {
-            number: line._replace(output=output_directory(self._root, line.output)) if line.output else line
+            number: line._replace(output=output_path(self._root, line.output)) if line.output else line
             for number, line in lines.items()
         }
-        self._all_outputs = [line.output for line in self.lines.values() if line.output]
-        if len(set(self._all_outputs)) < len(self._all_outputs):  # as with `{n}/../out`
-            sweeps.require_own_outputs(self._all_outputs[0])
+        self._all_outputs = list(dict.fromkeys(line.output for line in self.lines.values() if line.output))
+        self._is_output_common = sweeps.NUMBER not in os.path.normpath(command.output or "")
+        self._local_outputs = {
+            number: self._local_output(number, line.output)
+            for number, line in self.lines.items()
+            if line.output
+        }
         self._before: sweeps.Lines = {}  # the lines as they last ran, for --rerun
         self._replaced: dict[str, Job] = {}  # the earlier jobs of those lines that could still run
         self.id = secrets.token_hex(16)
         self._name = listing.sweep_name(options.name or Path(self._file).name)
 
+    def _local_output(self, number: int, output: str) -> str:
+        """Return where a line's results are on this machine. No two lines have the same path."""
+        if not self._is_output_common:
+            return output
+        if (self._root / output).is_file():
+            raise ConfigError(
+                f"--output {output}: Each line's results come back as {output}/N, where N is its number, but "
+                f"{output} is a file. Move it away, or put {sweeps.NUMBER} into the name."
+            )
+        return output_path(self._root, f"{output}/{number}")
+
     @property
     def outputs(self) -> SweepOutputs:
-        shipped = {line.output: line.arguments for line in self.lines.values() if line.output}
+        shipped = {
+            number: Output(line.output, self._local_outputs[number], line.arguments)
+            for number, line in self.lines.items()
+            if line.output
+        }
         return SweepOutputs(self._all_outputs, shipped)
 
     @property
@@ -81,19 +106,33 @@ class SweepPlan:
         jobs = listing.list_jobs(answers, cluster.history.runs())
         if self._rerun is not None and not self._select_reruns(self._rerun, jobs, cluster.history, display):
             return False
-        earlier = latest_jobs(cluster.records, jobs, self._root, self.outputs.shipped)
-        conflicts = {}
-        for number, line in self.lines.items():
-            if (job := earlier.get(line.output)) and self._has_conflict(number, job, cluster, display):
-                conflicts[number] = job
+        earlier = self._latest_jobs(cluster.records, jobs)
+        conflicts = {
+            number: job
+            for number, job in sorted(earlier.items())
+            if self._has_conflict(number, job, cluster, display)
+        }
         Recorder(cluster, display.say).record(jobs)
-        sweeps.refuse_other_runs(conflicts)
+        sweeps.refuse_other_runs(conflicts, self._local_outputs)
         self._warn(display)
         return True
 
+    def _latest_jobs(self, records: Records, jobs: list[Job]) -> dict[int, Job]:
+        """Return the latest of the ``jobs`` that was launched into each line's local output."""
+        wanted = {output.local: number for number, output in self.outputs.shipped.items()}
+        found = {}
+        for job in jobs:
+            if job.has_ended and not job.known:  # it has never run
+                continue
+            output, line = job.info.output, job.info.sweep.line if job.info.sweep else 0
+            for local in wanted.keys() & {output, f"{output}/{line}"}:
+                if (launch := records.launch(job.job_id)) and Path(launch.directory) == self._root / local:
+                    found[wanted.pop(local)] = job
+        return found
+
     def _has_conflict(self, number: int, job: Job, cluster: Cluster, display: Display) -> bool:
         """Fetch the results of the previous ``job`` in a line's directory. Return whether they conflict."""
-        line = self.lines[number]
+        line, local = self.lines[number], self._local_outputs[number]
         is_rerun = job.info.sweep is not None and job.info.sweep.id == self.id
         # A rerun may change what all lines have in common, for example to add the script's --resume.
         if is_rerun:
@@ -102,10 +141,11 @@ class SweepPlan:
             is_same = job.info.arguments == line.arguments
         was_deleted = cluster.records.was_deleted(job.job_id, job.full_name)
         if job.has_ended and job.results is Results.UNFETCHED:
-            _fetch_first(cluster, job, display, is_wanted=(is_same or not is_rerun) and not was_deleted)
+            is_wanted = (is_same or not is_rerun) and not was_deleted
+            _fetch_first(cluster, job, local, display, is_wanted=is_wanted)
         is_awaited = job.results is Results.UNFETCHED and not is_rerun and not was_deleted
         is_active = job.is_active and job.id not in self._replaced
-        has_results = is_awaited or any((self._root / line.output).glob("*"))
+        has_results = is_awaited or (self._root / local).is_file() or any((self._root / local).glob("*"))
         return is_active or (has_results and not is_same and self._choice is RunChoice.DEFAULT)
 
     def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: Display) -> bool:
@@ -150,7 +190,9 @@ class SweepPlan:
         number, line = next(iter(self.lines.items()))
         patterns = [*self._command.arguments, *self._command.env, *self._text[number]]
         if not line.output:
-            display.say("The sweep has no --output, so only its logs and metrics come back.")
+            display.say("The sweep has no --output, so a line that runs again starts without its results.")
+        elif self._is_output_common:
+            display.say(f"Each line has its own {line.output}. That of line N comes back as {line.output}/N.")
         elif not any(sweeps.NUMBER in word or line.output in word for word in patterns):
             display.say(
                 f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
@@ -172,9 +214,9 @@ class SweepPlan:
         launch.lines |= {number: self._text[number] for number in self.lines}
 
 
-def _fetch_first(cluster: Cluster, job: Job, display: Display, *, is_wanted: bool) -> None:
+def _fetch_first(cluster: Cluster, job: Job, local: str, display: Display, *, is_wanted: bool) -> None:
     if is_wanted and job.statuses:
-        display.say(f"Fetching the results of job {job.full_name} into {job.info.output} first.")
+        display.say(f"Fetching the results of job {job.full_name} into {local} first.")
         Fetch(cluster, job, display, is_requested=False).results(None)
     else:
         display.say(
