@@ -74,9 +74,9 @@ def logs(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Store the job's results in this directory. Default: with -f on the machine that launched "
-            "the job, the directory that was given to 'frogzmq run --output'. For a sweep, {n} stands for "
-            "each line's number.",
+            help="Store the job's results in this directory. Without -f, a running job's current files are "
+            "fetched. Default: with -f on the machine that launched the job, the path that was given to "
+            "'frogzmq run --output'. For a sweep, {n} stands for each line's number.",
         ),
     ] = None,
     runtime: RuntimeDir = None,
@@ -85,16 +85,32 @@ def logs(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Store the files that the job wrote outside its output directory in this directory.",
+            help="Store the files that the job wrote outside its output in this directory. Default: with "
+            "-f on the machine that launched the job, they return to the project if they are at most 1 GiB.",
         ),
+    ] = None,
+    tail: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            help="Print only the last N lines so far, or those of each job of a sweep. With -f, new output "
+            "follows.",
+        ),
+    ] = None,
+    machine: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Print only this machine's output.")
     ] = None,
     yes: Yes = False,
 ) -> None:
     """Print the output of a job or a sweep that was started with 'frogzmq run --on', and fetch its results.
 
-    Run it on any machine that the job's workers allow. With -f, the exit code is that of the job.
+    The machines' lines are merged by time. Run it on any machine that the job's workers allow. With -f, the
+    exit code is that of the job.
     """
     from frogzmq.cli.jobs.manage import show_logs
     from frogzmq.fleet.remote.launcher.session.conclusion import Destinations
+    from frogzmq.fleet.remote.launcher.session.logs import Selection
 
-    raise typer.Exit(show_logs(runtime, job, Destinations(output, other_files), follow=follow, yes=yes))
+    destinations, selection = Destinations(output, other_files), Selection(machine, tail)
+    raise typer.Exit(show_logs(runtime, job, destinations, selection, follow=follow, yes=yes))

@@ -6,7 +6,9 @@ import math
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TextIO
 
 from rich.cells import chop_cells
@@ -81,6 +83,7 @@ class JobDisplay:
         self._name_width = 0
         self._logs: dict[str, _MachineLog] = {}
         self._recent: dict[str, str] = {}
+        self._tail: deque[Row] | None = None
         self._progress: dict[str, Row] = {}
         self._shown_at = 0.0
         self._log_progress_at = 0.0
@@ -136,9 +139,26 @@ class JobDisplay:
             log = self._logs[machine] = _MachineLog(prefix, keeps_snapshots=not self._merges)
         self._add_lines(machine, log.feed(data))
 
+    @contextmanager
+    def only_last(self, lines: int | None) -> Iterator[None]:
+        """Print only the last ``lines`` that the machines complete in the block. None prints all."""
+        if lines is None:
+            yield
+            return
+        self._tail = tail = deque(maxlen=min(lines, sys.maxsize))
+        try:
+            yield
+        finally:
+            self._tail = None
+        self._stdout.add(list(tail))
+        self.refresh()
+
     def _add_lines(self, machine: str, rows: list[Row]) -> None:
         text = "".join(f"{row.text}\n" for row in rows)
         self._recent[machine] = (self._recent.get(machine, "") + text)[-RECENT_OUTPUT_CHARS:]
+        if self._tail is not None:
+            self._tail.extend(rows)
+            return
         if self._merges:
             for row in rows:
                 self._merger.add(printable(machine), row.text, time.monotonic())

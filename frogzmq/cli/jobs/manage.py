@@ -14,16 +14,25 @@ from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep
 from frogzmq.fleet.remote.launcher.session.attach import attach, look_up
 from frogzmq.fleet.remote.launcher.session.conclusion import Destinations, check_destinations
+from frogzmq.fleet.remote.launcher.session.logs import Selection
 from frogzmq.fleet.remote.launcher.session.stop import stop
 
 
-def show_logs(runtime: Path | None, name: str, destinations: Destinations, *, follow: bool, yes: bool) -> int:
+def show_logs(
+    runtime: Path | None,
+    name: str,
+    destinations: Destinations,
+    selection: Selection,
+    *,
+    follow: bool,
+    yes: bool,
+) -> int:
     """Print the output of a job or a sweep, and return the command's exit code."""
     with JobDisplay("logs") as display, open_cluster(runtime, needed="all") as cluster:
         job, answers = look_up(cluster, name)
         destinations = check_destinations(job, destinations, follow)
         _confirm_owner(job, cluster.calls.me.peer, "Fetch its files" if any(destinations) else "", yes=yes)
-        return attach(cluster, job, answers, destinations, display, until_end=follow)
+        return attach(cluster, job, answers, destinations, display, until_end=follow, selection=selection)
 
 
 def stop_named(runtime: Path | None, name: str, timeout_s: float, *, force: bool, yes: bool) -> int:

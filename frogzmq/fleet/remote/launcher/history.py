@@ -79,12 +79,12 @@ class History:
     """Reads and writes the launches. One whose file is damaged or has another format counts as missing."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._directory = state_dir / "history"
+        self.directory = state_dir / "history"
 
     def launches(self, only: str | None = None) -> list[Launch]:
         """Return the launches, or ``only`` the one with this id, newest first."""
         found = []
-        for path in self._directory.glob(f"{only[:_NAME_CHARS] if only else '*'}/runs.json"):
+        for path in self.directory.glob(f"{only[:_NAME_CHARS] if only else '*'}/runs.json"):
             with suppress(OSError, ValidationError):
                 found.append(Launch.model_validate_json(path.read_bytes()))
         return sorted(found, key=lambda launch: -launch.created_at)
@@ -95,7 +95,7 @@ class History:
     @contextmanager
     def edit(self, launch_id: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[Launch]:
         """Lock a launch, which may be new, and save any changes. Raises ``FrogError``."""
-        directory = self._directory / launch_id[:_NAME_CHARS]
+        directory = self.directory / launch_id[:_NAME_CHARS]
         with locked_directory(directory, "history of jobs", timeout_s, DeadlineExceeded):
             launch = next(iter(self.launches(launch_id)), None) or Launch(id=launch_id)
             before = launch.model_dump_json()
@@ -127,7 +127,7 @@ class History:
 
     def directory_of(self, info: JobStatus, machine: Machine) -> Path:
         name = f"{info.id[:_NAME_CHARS]}-{machine.peer}"
-        return self._directory / launch_id(info)[:_NAME_CHARS] / name
+        return self.directory / launch_id(info)[:_NAME_CHARS] / name
 
     def is_log_deleted(self, info: JobStatus, machine: Machine) -> bool:
         """Return whether ``prune`` has deleted a log, and it has not been copied again."""
@@ -146,7 +146,7 @@ class History:
                 if size and log_bytes > MAX_LOG_BYTES:
                     excess.append(run.info.id)
             if position and runs > MAX_RUNS:
-                files.remove_tree(self._directory / launch.id[:_NAME_CHARS])
+                files.remove_tree(self.directory / launch.id[:_NAME_CHARS])
             elif position and excess:
                 with suppress(FrogError, OSError):  # the next launch tries again
                     self._delete_logs(launch.id, excess)
@@ -156,7 +156,7 @@ class History:
             for job_id in launch.runs.keys() & job_ids:
                 for key, worker in launch.runs[job_id].workers.items():
                     directory = self.directory_of(worker.status, Machine(key, worker.name))
-                    for path in list(directory.glob("*.log")):
+                    for path in list(directory.glob("output-*")):
                         files.remove(path)
                         (directory / _DELETED_MARK).touch()
                     worker.log_bytes = 0

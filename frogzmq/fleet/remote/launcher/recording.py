@@ -17,8 +17,6 @@ from frogzmq.fabric.wire.launch import (
     JobMetrics,
     JobState,
     JobStatus,
-    LogReply,
-    LogRequest,
     MetricsRequest,
     RecordedRequest,
 )
@@ -26,6 +24,7 @@ from frogzmq.fleet.remote.launcher.attempts import is_concluded, superseded_atte
 from frogzmq.fleet.remote.launcher.cluster import Cluster
 from frogzmq.fleet.remote.launcher.history import History, Launch, RunRecord, WorkerRecord, launch_id
 from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.log_parts import request_part
 from frogzmq.fleet.remote.launcher.machines import Machine
 from frogzmq.fleet.remote.launcher.stopping import Stopper
 
@@ -72,7 +71,7 @@ class Recorder:
         except (ConfigError, OSError) as error:
             cause = str(error)
             if isinstance(error, OSError):
-                cause = f"{describe_os_error(error, self._cluster.calls.directory)}."
+                cause = f"{describe_os_error(error, self.history.directory)}."
             if not self._warning:
                 self._warning = f"warning: This machine's history of jobs is not up to date. {cause}"
                 self._report(self._warning)
@@ -147,12 +146,12 @@ class Recorder:
         log = self.history.log(status, machine)
         try:
             while True:
-                reply = cluster.request(machine, LogRequest(id=status.id, offset=log.size), LogReply)
-                if not reply.data:
+                part = request_part(cluster, machine, status.id, log.size)
+                if not part.data:
                     break
-                log.copy(reply.offset, reply.data)
+                log.copy(part.offset, part.data, part.times)
                 record.log_bytes = log.stored_bytes
-                if log.size >= reply.size:
+                if log.size >= part.size:
                     break
                 if time.monotonic() >= self._deadline:
                     return False

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.base.platform import files
 from frogzmq.base.text import printable_lines
+from frogzmq.fleet.remote.worker.log_times import TimeIndex
 
 SEGMENT_BYTES = 16 << 20
 MAX_SEGMENTS = 4
 MAX_UNWRITTEN_BYTES = 8 << 20  # kept in memory while the disk is full
+TIME_RESOLUTION_S = 0.01
 
 
 class JobLog:
@@ -22,6 +25,7 @@ class JobLog:
     It is stored in files named ``output-OFFSET.log``, where ``OFFSET`` is the position of the first byte.
     Output that cannot be written waits in memory. Meanwhile the empty file ``output-OFFSET.end`` marks the
     end of the stream, so that offsets are not used twice after a restart, and readers notice the gap.
+    Each segment has a file ``output-OFFSET.times``, with at most one entry for each line.
     """
 
     def __init__(
@@ -39,6 +43,8 @@ class JobLog:
         self.size = max(self._written, self._marked_end)
         self._unwritten = bytearray()  # ends at ``size``
         self._is_in_line = False
+        self._times = TimeIndex()
+        self._last_time = 0.0  # in that index
 
     @property
     def stored_bytes(self) -> int:
@@ -46,6 +52,10 @@ class JobLog:
 
     def append(self, data: bytes) -> None:
         with self._lock:
+            now = time.time()
+            if b"\n" in data and abs(now - self._last_time) >= TIME_RESOLUTION_S:
+                self._times.unwritten.append((self.size, now))
+                self._last_time = now
             self._unwritten += data
             self.size += len(data)
             self._is_in_line = not data.endswith((b"\n", b"\r"))  # a line, or a bar record
@@ -57,10 +67,11 @@ class JobLog:
         line_break = "\n" if self._is_in_line else ""
         self.append(f"{line_break}frogzmq: {printable_lines(text)}\n".encode())
 
-    def copy(self, offset: int, data: bytes) -> None:
+    def copy(self, offset: int, data: bytes, times: Iterable[tuple[int, float]] = ()) -> None:
         """Add the part of another log that starts at ``offset``. Raises ``OSError`` if it is not written."""
         with self._lock:
             self._unwritten[:], self.size = data, offset + len(data)
+            self._times.unwritten.extend(times)
             while self._unwritten:
                 self._write()
 
@@ -92,7 +103,10 @@ class JobLog:
         if is_new:
             self._starts.append(start)
             while len(self._starts) > MAX_SEGMENTS:
-                files.remove(self._path(self._starts.pop(0)))
+                oldest = self._starts.pop(0)
+                files.remove(self._path(oldest))
+                files.remove(self._path(oldest, "times"))
+        self._times.write(self._path(self._starts[-1], "times"))
 
     def _mark_end(self) -> None:
         previous, mark = self._path(self._marked_end, "end"), self._path(self.size, "end")
@@ -120,7 +134,8 @@ class JobLog:
 
     def times(self, start: int, end: int) -> list[tuple[int, float]]:
         """Return offsets, and when the output from there on was written."""
-        return []
+        with self._lock:
+            return self._times.find((self._path(first, "times") for first in self._starts), start, end)
 
     def _path(self, offset: int, suffix: str = "log") -> Path:
         return self._directory / f"output-{offset}.{suffix}"

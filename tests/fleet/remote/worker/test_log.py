@@ -2,6 +2,7 @@
 
 import random
 from contextlib import suppress
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
@@ -42,7 +43,7 @@ def test_output_waits_in_memory_until_there_is_space(tmp_path, disk, free_bytes)
     disk.free_bytes = None
     log.flush()
     assert read(JobLog(tmp_path, Mock())) == expected
-    assert [path.name for path in tmp_path.iterdir()] == ["output-0.log"]
+    assert {path.name for path in tmp_path.iterdir()} == {"output-0.log", "output-0.times"}
 
 
 def test_output_beyond_the_bound_leaves_a_gap(tmp_path, disk, monkeypatch):
@@ -68,6 +69,24 @@ def test_restarts_on_a_full_disk_leave_a_gap_and_keep_the_earlier_output(tmp_pat
     log.append(b"more")
     log.append(b"last")
     assert read(log) == {0: b"kept", 4 + 4 * restarts: b"morelast"}
+
+
+@pytest.mark.parametrize("free_bytes", [None, 0, 3, 15])
+def test_times_survive_a_full_disk_and_a_restart_and_go_with_their_segments(
+    tmp_path, disk, monkeypatch, free_bytes
+):
+    monkeypatch.setattr(log_module, "time", Mock(time=count(100).__next__))
+    log = JobLog(tmp_path, Mock(), segment_bytes=30)
+    for number in range(30):
+        disk.free_bytes = free_bytes if number == 24 else None
+        log.append(b"ten bytes\n")
+        assert log.times(log.size - 5, log.size) == [(log.size - 5, 100 + number)]
+    restarted = JobLog(tmp_path, Mock(), segment_bytes=30)
+    assert restarted.times(215, 270) == [
+        (215, 121),
+        *((10 * number, 100 + number) for number in range(22, 27)),
+    ]
+    assert len(list(tmp_path.iterdir())) == 2 * MAX_SEGMENTS
 
 
 @pytest.mark.table("simulations", in_ci=["0", "1"])
@@ -96,4 +115,5 @@ def test_an_offset_always_has_the_same_byte_under_random_faults(tmp_path, disk, 
     disk.free_bytes = None
     for _ in range(2):
         log.append(bytes(50))
-    assert len(list(tmp_path.iterdir())) <= MAX_SEGMENTS
+    assert len(list(tmp_path.glob("*.log"))) <= MAX_SEGMENTS
+    assert not list(tmp_path.glob("*.end"))

@@ -8,6 +8,7 @@ from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep, explain_missing, find_job, list_jobs, silent_machines
 from frogzmq.fleet.remote.launcher.session.conclusion import Conclusion, Destinations, follow
+from frogzmq.fleet.remote.launcher.session.logs import Selection
 from frogzmq.fleet.remote.launcher.session.session import Session
 from frogzmq.fleet.remote.launcher.session.watch import Watch
 
@@ -37,6 +38,7 @@ def attach(
     display: Display,
     *,
     until_end: bool,
+    selection: Selection | None = None,
 ) -> int:
     """Show a job or a sweep, and return the command's exit code."""
     watch = Watch(cluster, job.info, answers, is_sweep=isinstance(job, Sweep))
@@ -50,6 +52,8 @@ def attach(
                 display.say(f"Any output of {machine.name} is missing: {absence}")
         if job.is_attempt and not job.parts:  # it was named by its own id, and may not be the one that counts
             until_end = False
+    if selection:
+        session.logs.select(jobs, selection)
     if not until_end:
         return Conclusion(session, destinations, was_followed=False).finish(jobs)
     display.say(f"Following {watch.kind} {watch.name}. Ctrl-C leaves it running.")

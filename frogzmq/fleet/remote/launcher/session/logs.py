@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import heapq
 import time
 from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
+from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.base.text import format_bytes
-from frogzmq.errors import FrogError
+from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import JobState, LogReply, LogRequest
 from frogzmq.fleet.remote.concurrency import in_background
 from frogzmq.fleet.remote.launcher.cluster import Cluster
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.job import Job, attempt_number
+from frogzmq.fleet.remote.launcher.log_parts import LogPart, read_part, request_part
 from frogzmq.fleet.remote.launcher.machines import Machine
 from frogzmq.fleet.remote.launcher.placement import as_sentence
 from frogzmq.fleet.remote.launcher.session.summary import describe
@@ -24,8 +28,17 @@ from frogzmq.fleet.remote.names import ATTEMPT_ID_CHARS
 LONG_POLL_S = 10.0
 BATCH_INTERVAL_S = 0.05  # limits the requests for a script that prints many short lines
 MAX_LIVE_LOGS = limits.CALLS_PER_CALLER // 4  # of one machine. Further ones wait until one of these ends.
+END_OFFSET = 1 << 62  # beyond the end of every log
+TAIL_BYTES = 32 << 10  # of a log's end, in which its last lines are looked for first
 
 LogId: TypeAlias = tuple[str, Machine]
+
+
+class Selection(NamedTuple):
+    """The output that the user has asked for."""
+
+    machine: str | None = None
+    tail: int | None = None  #: How many of the lines that each job has printed so far.
 
 
 class _LiveLog(NamedTuple):
@@ -48,6 +61,27 @@ class LogReader:
         self._live: dict[LogId, _LiveLog] = {}
         self._complete: set[LogId] = set()
         self._reported: set[str] = set()  # the ids of attempts
+        self._followed: set[str] = set()  # the ids of jobs
+        self._machine: str | None = None
+        self._tails: dict[str, int | None] = {}  # by the id of a job whose output has not been shown yet
+
+    def select(self, jobs: Collection[Job], selection: Selection) -> None:
+        """Restrict the output. Raises ``ConfigError`` for a machine that the ``jobs`` cannot have."""
+        names = {machine.name for job in jobs for machine in job.last_seen}
+        for job in jobs:
+            if job.is_active:  # further machines may start it
+                is_waiting = job.info.keeper and not job.last_seen
+                names |= {
+                    other.name for other in self._cluster.machines if is_waiting or other.peer in job.workers
+                }
+        if selection.machine is not None and selection.machine not in names:
+            machines = (
+                f"Its machines: {', '.join(sorted(names))}." if names else "It has not started anywhere."
+            )
+            kind = "sweep" if self._is_sweep else "job"
+            raise ConfigError(f"--machine {selection.machine}: This {kind} has no such machine. {machines}")
+        self._machine = selection.machine
+        self._tails = {job.id: selection.tail for job in jobs}
 
     @property
     def pending(self) -> list[Future[LogReply]]:
@@ -63,10 +97,13 @@ class LogReader:
         counts: Counter[Machine] = Counter()
         for job in jobs:
             self._introduce(job)
-            for machine, status in job.known.items():
-                if status.state.is_final:
-                    self._show_rest(job, machine)
-                elif counts[machine] < MAX_LIVE_LOGS:
+            statuses = {machine: job.known[machine] for machine in self._selected(job.known)}
+            running = [machine for machine, status in statuses.items() if not status.state.is_final]
+            waiting = running if job.id in self._followed else []  # at first, all have a backlog
+            self._followed.add(job.id)
+            self._show_rest(job, statuses.keys() - waiting, running)
+            for machine in running:
+                if counts[machine] < MAX_LIVE_LOGS:
                     counts[machine] += 1
                     log = self._live.get((job.id, machine))
                     live[job.id, machine] = _LiveLog(job, log.request) if log else self._request(job, machine)
@@ -93,13 +130,14 @@ class LogReader:
     def show_all(self, job: Job) -> bool:
         """Show the rest of what a job has logged so far. Return whether all of it could be read."""
         self._introduce(job)
-        is_complete = True
-        for machine in sorted(job.last_seen, key=lambda machine: machine.name):
-            if problem := self._show_rest(job, machine):
-                source = self.source(job, machine)
-                self._display.say(f"Cannot read the rest of the output of {source}: {problem}")
-                is_complete = False
-        return is_complete
+        problems = self._show_rest(job, job.last_seen)
+        for machine, problem in problems.items():
+            self._display.say(f"Cannot read the rest of the output of {self.source(job, machine)}: {problem}")
+        return not problems
+
+    def _selected(self, machines: Iterable[Machine]) -> list[Machine]:
+        selected = (machine for machine in machines if self._machine in (None, machine.name))
+        return sorted(selected, key=lambda machine: machine.name)
 
     def _prefix(self, job: Job) -> str:
         return f"line {job.info.sweep.line}, " if self._is_sweep and job.info.sweep else ""
@@ -111,7 +149,7 @@ class LogReader:
                 self._reported.add(attempt.id)
                 for machine, status in attempt.known.items():
                     if (attempt.id, machine) in self._offsets:
-                        self._show_rest(attempt, machine)
+                        self._show_rest(attempt, [machine])
                     subject = f"{self._prefix(job)}attempt {attempt_number(status)}".capitalize()
                     outcome = f"{describe(status)} {as_sentence(status.error)}".rstrip()
                     command = f"frogzmq logs {attempt.id[:ATTEMPT_ID_CHARS]}"
@@ -132,36 +170,69 @@ class LogReader:
         time.sleep(delay_s)
         return self._cluster.attempt(machine, request, LogReply, request.wait_s)
 
-    def _show_rest(self, job: Job, machine: Machine) -> str:
-        """Show a log up to its current end. Return why a part may be missing, or an empty string."""
-        if (job.id, machine) in self._complete:
-            return ""
-        try:
-            start, data, end = self._read(job, machine)  # a script may write faster than this reads
-            while self._show(job, machine, start, data) < end and data:
-                start, data, _ = self._read(job, machine)
-        except FrogError as error:
-            return str(error)
-        finally:
-            self._display.end_output(self.source(job, machine))
-        if machine not in job.statuses and job.remembered[machine].awaits_record:
-            return str(job.absent.get(machine, "Its worker has deleted the job."))
-        self._complete.add((job.id, machine))
-        return ""
+    def _show_rest(
+        self, job: Job, machines: Iterable[Machine], followed: Collection[Machine] = ()
+    ) -> dict[Machine, str]:
+        """Show logs up to their current ends, merged by time. Return why parts of them may be missing.
 
-    def _read(self, job: Job, machine: Machine) -> tuple[int, bytes, int]:
-        """Return where the next data begins, that data, and the size of the log."""
-        offset, history = self._offsets.get((job.id, machine), 0), self._cluster.history
+        The ``followed`` logs will continue, so their unfinished lines are not shown yet.
+        """
+        problems: dict[Machine, str] = {}
+        tail = self._tails.pop(job.id, None)
+
+        def pieces(machine: Machine) -> Iterator[tuple[float, int, bytes, Machine]]:
+            try:
+                if tail is not None:
+                    self._skip_to_tail(job, machine, tail)
+                for part in self._parts(job, machine, self._offsets.get((job.id, machine), 0)):
+                    yield from ((*piece, machine) for piece in part.pieces())
+            except FrogError as error:
+                problems[machine] = str(error)
+            if machine in followed:
+                return
+            self._display.end_output(self.source(job, machine))
+            if machine not in job.statuses and job.remembered[machine].awaits_record:
+                problems[machine] = str(job.absent.get(machine, "Its worker has deleted the job."))
+            if machine not in problems:
+                self._complete.add((job.id, machine))
+
+        logs = [
+            pieces(machine) for machine in self._selected(machines) if (job.id, machine) not in self._complete
+        ]
+        with self._display.only_last(tail):
+            for _, start, data, machine in heapq.merge(*logs, key=itemgetter(0)):
+                self._show(job, machine, start, data)
+        return problems
+
+    def _skip_to_tail(self, job: Job, machine: Machine, lines: int) -> None:
+        """Skip most of a log that has more than this many lines."""
+        size, window = self._read(job, machine, END_OFFSET).size, TAIL_BYTES
+        while window < size:
+            if sum(part.data.count(b"\n") for part in self._parts(job, machine, size - window)) > lines:
+                self._offsets[job.id, machine] = size - window
+                return
+            window *= 4
+
+    def _parts(self, job: Job, machine: Machine, offset: int) -> Iterator[LogPart]:
+        """Yield a log up to its current end. A script may write faster than this reads."""
+        part = self._read(job, machine, offset)
+        end = part.size
+        yield part
+        while part.data and part.end < end:
+            part = self._read(job, machine, part.end)
+            yield part
+
+    def _read(self, job: Job, machine: Machine, offset: int) -> LogPart:
+        history = self._cluster.history
         if machine in job.statuses:
-            reply = self._cluster.request(machine, LogRequest(id=job.id, offset=offset), LogReply)
-            return reply.offset, reply.data, reply.size
+            return request_part(self._cluster, machine, job.id, offset)
         if (job.id, machine) not in self._offsets and history.is_log_deleted(job.info, machine):
+            self._offsets[job.id, machine] = 0
             self._display.say(
                 f"The log of job {job.full_name} on {machine.name} was deleted from this machine's "
                 "history to make room for newer logs. `frogzmq jobs` still shows its outcome."
             )
-        log = history.log(job.info, machine)
-        return (*log.read(offset, limits.LOG_BYTES), log.size)
+        return read_part(history.log(job.info, machine), offset)
 
     def _show(self, job: Job, machine: Machine, start: int, data: bytes) -> int:
         """Show the next part of a log, and return where it ends."""
