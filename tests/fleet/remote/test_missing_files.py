@@ -2,8 +2,15 @@
 
 import pytest
 from support.workers.environments import write_files
+from support.workers.launches import A, B, status
 
-from frogzmq.fleet.remote.launcher.missing_files import MAX_EXPLANATIONS, explain_failure, suggest_sync_output
+from frogzmq.fabric.wire.launch import JobState, Results
+from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.missing_files import (
+    MAX_EXPLANATIONS,
+    explain_failure,
+    explain_missing_output,
+)
 from frogzmq.fleet.remote.launcher.records import ProjectRecord
 
 IGNORES = "lib/\n/data/*\n*.so\n_version.py\nwandb/\n*.pt\nshared/\n"
@@ -37,6 +44,7 @@ def explain(root, output):
         (f"{MISSING}'./data/rows.csv'", "`/data/*` in .gitignore, line 2", "data/rows.csv"),
         (f"{MISSING}'/state/worker/jobs/{'a' * 12}/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
         (f"{MISSING}'/state/worker/jobs/{'a' * 32}/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
+        (f"{MISSING}'/state/worker/homes/lab-1/work/data/rows.csv'", "`/data/*`", "data/rows.csv"),
         (f"{MISSING}'data\\\\rows.csv'", "`/data/*`", "data/rows.csv"),
         (f"{MISSING}'my model.pt'", "`*.pt`", "'my model.pt'"),
         ("FileNotFoundError: Couldn't find any class folder in data.", "`/data/*`", "data"),
@@ -74,20 +82,50 @@ def test_only_the_last_errors_are_explained(root):
     assert [message.split()[0] for message in messages] == names[::-1][:MAX_EXPLANATIONS]
 
 
+def advise(root, output, *, results=Results.NONE, path="out", sync_output=True, ran_alone=False):
+    record = ProjectRecord(root=str(root), search_path=[], shipped_apart=[path], sync_output=sync_output)
+    failed = status(JobState.FAILED, elastic=False, output=path, results=results, ran_alone=ran_alone)
+    return " ".join(explain_missing_output(record, Job({A: failed, B: failed}), output))
+
+
 @pytest.mark.parametrize(
-    ("output", "is_suggested"),
+    ("path", "output", "directory"),
     [
-        (f"{MISSING}'./out/best.pt'", True),
-        (f"FileNotFoundError: Checkpoint file not found: /s/worker/jobs/{'a' * 12}/work/out/a.ckpt", True),
-        ("RuntimeError: Parent directory out does not exist.", True),
-        ("OSError: Error no file named model.safetensors found in directory out/final.", True),
-        ("ValueError: Can't find a valid checkpoint at out/checkpoint-10", True),
-        (f"{MISSING}'outer/best.pt'", False),
-        ("Saved out/best.pt\nRuntimeError: CUDA out of memory.", False),
+        ("out", f"[1] {MISSING}'./out/model.pt'", "out"),
+        ("out", f"[0] {MISSING}'out/final/model.pt'", "out/final"),
+        ("out", "[0] RuntimeError: Parent directory /s/worker/homes/lab/work/out does not exist.", "out"),
+        ("", "[0] OSError: Cannot save file into a non-existent directory: 'tables'", "tables"),
+        ("models/a.pt", f"[0] {MISSING}'models/a.pt'", "models"),
     ],
 )
-def test_a_missing_result_suggests_synchronization_unless_the_job_has_it(root, output, is_suggested):
-    record = ProjectRecord(root=str(root), search_path=[], shipped_apart=["out"])
-    assert len(suggest_sync_output(record, "out", output)) == is_suggested
-    record.sync_output = True
-    assert not suggest_sync_output(record, "out", output)
+def test_a_missing_directory_is_to_be_created(root, path, output, directory):
+    advice = advise(root, output, path=path)
+    assert f'os.makedirs("{directory}", exist_ok=True)' in advice
+    assert "sync" not in advice
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        f"[1] {MISSING}'./out/best.pt'",
+        f"[1] FileNotFoundError: Checkpoint file not found: /s/worker/jobs/{'a' * 12}/work/out/a.ckpt",
+        "[1] OSError: Error no file named model.safetensors found in directory out/final.",
+        "[1] ValueError: Can't find a valid checkpoint at out/checkpoint-10",
+    ],
+)
+def test_a_result_of_another_rank_needs_synchronization(root, output):
+    assert "barrier()" in advise(root, output, results=Results.UNFETCHED)
+    assert "without --no-sync-output" in advise(root, output, results=Results.UNFETCHED, sync_output=False)
+    assert not advise(root, output, results=Results.UNFETCHED, ran_alone=True)
+
+
+def test_the_first_rank_gets_that_advice_only_for_a_file_that_was_written(root):
+    write_files(root, {"out/shard-1.pt": ""})
+    assert "barrier()" in advise(root, f"[0] {MISSING}'out/shard-1.pt'")
+    assert not advise(root, f"[0] {MISSING}'out/typo.pt'")
+
+
+@pytest.mark.parametrize("output", [f"{MISSING}'outer/a.pt'", "Saved out/a.pt\nRuntimeError: Out of memory."])
+def test_other_failures_get_no_advice_about_the_output(root, output):
+    assert not advise(root, output)
+    assert not advise(root, output, path="")

@@ -1,17 +1,18 @@
-"""Explains a failure by a file or module that exists here, but was not shipped, or on another worker."""
+"""Explains a failure by a missing directory, or by a file that was not shipped or is on another worker."""
 
 from __future__ import annotations
 
 import glob
 import os
-import posixpath
 import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.launch import Results
+from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.paths import overlap, relative_to
 from frogzmq.fleet.remote.launcher.records import ProjectRecord
 from frogzmq.fleet.remote.project import explain_exclusion
@@ -24,7 +25,9 @@ _ERROR = re.compile(r"Error|Exception|No such file|not found|not exist|[Cc]annot
 _MISSING_FILE = re.compile(r"FileNotFoundError|[Nn]o (?:such )?file|not exist|[Cc]an(?:not|'t) find")
 _MODULE = re.compile(r"No module named '?([\w.]+)|cannot import name '(\w+)' from '([\w.]+)'")
 _QUOTED = re.compile(r"""'([^']+)'|"([^"]+)\"|`([^`]+)`""")
-_JOB_DIRECTORY = re.compile(r".*/jobs/[0-9a-f]{12,32}/work/")
+_JOB_DIRECTORY = re.compile(r".*/(?:jobs/[0-9a-f]{12,32}|homes/[^/]+)/work/")
+_NO_DIRECTORY = re.compile(r"Parent directory (.+) does not exist|non-existent directory: '(.+)'")
+_FIRST_RANK = re.compile(r"\[ *0\] ")
 
 
 def explain_failure(project: ProjectRecord, output: str) -> list[str]:
@@ -41,16 +44,44 @@ def explain_failure(project: ProjectRecord, output: str) -> list[str]:
     return list(explanations.values())[:MAX_EXPLANATIONS]
 
 
+def explain_missing_output(project: ProjectRecord, job: Job, output: str) -> list[str]:
+    """Return advice if a job's ``output`` reports a missing directory, or a missing file of its results."""
+    if match := _NO_DIRECTORY.search(output):
+        return [_advise_creating(_in_project(match[1] or match[2]))]
+    root, results = Path(project.root), PurePosixPath(job.info.output)
+    errors = list(filter(_MISSING_FILE.search, output.splitlines()))
+    paths = map(PurePosixPath, _candidates(root, "\n".join(errors), []))
+    path = next((path for path in paths if path.is_relative_to(results)), None)
+    if path is None or not job.info.output:
+        return []
+    is_on_workers = path.parent == results and job.results is not Results.NONE
+    if not is_on_workers and not os.path.isdir(root / path.parent):
+        return [_advise_creating(str(path.parent))]
+    has_group = job.has_fixed_ranks and not any(status.ran_alone for status in job.known.values())
+    has_first_rank_missed = any(_FIRST_RANK.match(line) and path.name in line for line in errors)
+    if not has_group or (has_first_rank_missed and not os.path.exists(root / path)):
+        return []
+    remedy = "launch the job without --no-sync-output"
+    if project.sync_output:
+        remedy = "call `torch.distributed.barrier()` on all ranks between saving and loading it"
+    return [
+        f"A rank did not find {path}. The machines share no disk, so if another rank writes it, {remedy}."
+    ]
+
+
 def suggest_sync_output(project: ProjectRecord, directory: str, output: str) -> list[str]:
-    """Name ``--sync-output`` if a job's ``output`` reports a missing file in its output ``directory``."""
-    errors = "\n".join(filter(_MISSING_FILE.search, output.splitlines()))
-    for path in map(posixpath.normpath, _candidates(Path(project.root), errors, [])):
-        if directory and not project.sync_output and f"{path}/".startswith(f"{directory}/"):
-            return [
-                f"A rank did not find {path}. The machines share no disk, so if another rank has written it, "
-                "add --sync-output to `frogzmq run`."
-            ]
     return []
+
+
+def _advise_creating(directory: str) -> str:
+    return (
+        f"The directory {directory} did not exist. If the script saves files there, create it first on every "
+        f'rank, as in `os.makedirs("{directory}", exist_ok=True)`.'
+    )
+
+
+def _in_project(path: str) -> str:
+    return _JOB_DIRECTORY.sub("", re.sub(r"\\+", "/", path))
 
 
 def _candidates(root: Path, output: str, search_path: list[str]) -> Iterator[str]:
@@ -65,7 +96,7 @@ def _candidates(root: Path, output: str, search_path: list[str]) -> Iterator[str
         words = [word.strip("'\"`()[]:,;").rstrip(".") for word in line.split()]
         words = [word for word in words if "/" in word or "." in word or _MISSING_FILE.search(line)]
         for text in (*("".join(groups) for groups in _QUOTED.findall(line)), *words):
-            yield _JOB_DIRECTORY.sub("", re.sub(r"\\+", "/", text))
+            yield _in_project(text)
 
 
 def _module_paths(root: Path, module: str, search_path: list[str]) -> Iterator[str]:
