@@ -60,7 +60,8 @@ from frogzmq.fleet.local.queries import JobGroups, member_pids, peer_snapshot
 from frogzmq.fleet.local.scripts import resolve_command
 from frogzmq.fleet.local.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.fleet.local.trainings import Trainings, default_seed
-from frogzmq.integrations.programs.hooks import Hooks
+from frogzmq.integrations.programs.cooperation import ALONE_FILE
+from frogzmq.integrations.programs.hooks import Hooks, startup_path
 
 MEMBER_QUERY_INTERVAL_S = 5.0  # between checks whether the ranks have created a Team
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
@@ -108,6 +109,10 @@ class LaunchSpec:
     output: str = ""
     sweep_line: int = 0
 
+    @property
+    def has_other_workers(self) -> bool:
+        return self.for_worker and (self.max_nodes or self.nnodes) > 1
+
 
 def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     """Run this machine's part of the job, and return the exit code."""
@@ -119,6 +124,9 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     with ExitStack() as stack:
         if spec.for_worker:
             journals = environment()[WORKER_JOB_VARIABLE]
+            if spec.has_other_workers:
+                with suppress(OSError):
+                    Path(journals, ALONE_FILE).touch()
         else:
             journals = stack.enter_context(
                 TemporaryDirectory(prefix="frogzmq-run-", ignore_cleanup_errors=True)
@@ -182,6 +190,8 @@ def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT}
     env |= environment()
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
+    if spec.has_other_workers:  # for ``cooperation.watch``
+        env["PYTHONPATH"] = startup_path(env)
     hash_seed = 0
     if spec.hooks:
         hooks = Hooks.decode(spec.hooks)

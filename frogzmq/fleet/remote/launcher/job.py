@@ -76,6 +76,13 @@ class Job:
         return not self.info.elastic and not has_team and len(self.workers) > 1
 
     @property
+    def was_repeated(self) -> bool:
+        """Whether several workers have each run the whole script, without a team or a process group."""
+        statuses = self.last_seen.values()
+        are_alone = all(status.ran_alone and status.state is JobState.FINISHED for status in statuses)
+        return are_alone and len(statuses) > 1 and not self.unended
+
+    @property
     def was_cut_off(self) -> bool:
         """Whether a restart or a pause of a worker has ended it, possibly in the middle of a save."""
         failed = (status for status in self.known.values() if status.state is JobState.FAILED)

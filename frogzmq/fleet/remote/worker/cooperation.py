@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+
+from frogzmq.integrations.programs.cooperation import ALONE_FILE
 
 
 def ran_alone(job_dir: Path) -> bool:
     """Return whether no process of a job that has ended has joined a team or a process group."""
-    return False
+    return os.path.exists(job_dir / ALONE_FILE)

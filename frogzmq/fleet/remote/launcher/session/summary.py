@@ -99,6 +99,13 @@ def closing_warnings(job: Job, silent: Collection[Machine] = ()) -> list[str]:
     report = combine_reports(status.training for status in job.last_seen.values() if status.training)
     if report is not None and report.refusal is not None:
         warnings.append(line + explain_refusal(report.refusal, sys.argv[1:]))
+    if job.was_repeated and not silent:
+        names = join_names(sorted(machine.name for machine in job.last_seen))
+        warnings.append(
+            f"warning: {line}{names} each ran the script without a team or a process group. Unless it "
+            "divides its work by RANK, they repeated one job. To run it on one free worker, launch it with "
+            "--queue and without --nnodes."
+        )
     return warnings
 
 

@@ -1,0 +1,50 @@
+"""Notes that a process of a worker's job works with others, by deleting a file in the job's directory.
+
+The local launcher creates the file. Deleting it also works on a full disk.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, wraps
+from typing import Any
+
+from frogzmq.integrations.programs.imports import patch_after_import
+
+ALONE_FILE = "alone"
+
+
+def watch(job_dir: str) -> None:
+    """Delete the file once this process uses a ``Team``, a process group of any backend, a store or RPC."""
+
+    def note(*_: object) -> None:
+        with suppress(OSError):
+            os.remove(os.path.join(job_dir, ALONE_FILE))
+
+    def note_calls(owner: Any, name: str) -> None:
+        if stock := getattr(owner, name, None):  # some builds of torch have no RPC
+            setattr(owner, name, _preceded(stock, note))
+
+    def patch_groups(c10d: Any) -> None:
+        note_calls(c10d, "init_process_group")
+        for store in (c10d.torch.distributed.TCPStore, c10d.torch.distributed.FileStore):
+            note_calls(store, "__init__")
+
+    patch_after_import(
+        {
+            "frogzmq.team.team": note,
+            "torch.distributed.distributed_c10d": patch_groups,
+            "torch.distributed.rpc": partial(note_calls, name="init_rpc"),
+        }
+    )
+
+
+def _preceded(function: Callable[..., Any], first: Callable[[], None]) -> Callable[..., Any]:
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        first()
+        return function(*args, **kwargs)
+
+    return call
