@@ -23,6 +23,8 @@ from frogzmq.fleet.remote.launcher.results import Delivery, Offer
 from frogzmq.fleet.remote.project import OTHER_VERSIONS
 from frogzmq.fleet.remote.snapshots import add_snapshot
 
+ASIDE = f"{OTHER_VERSIONS}/job=train.py-111111"  # of the first job
+
 
 def write(root: Path, files: dict[str, str]) -> None:
     root.mkdir(exist_ok=True)
@@ -124,16 +126,15 @@ def test_the_files_of_two_attempts_never_mix(laptop):
     assert not (laptop.out / "checkpoint-9").exists()
 
 
-def test_machines_are_merged_and_other_versions_do_not_pile_up(laptop):
+def test_machines_are_merged_and_their_other_versions_stay(laptop):
     job = laptop.launch()
     assert laptop.deliver(
         job, {B: {"model": "b", "same": "x"}}, {A: {"model": "a", "same": "x", "only/a": "1"}}
     )
-    assert read(laptop.out) == {"model": "b", "same": "x", "only/a": "1", f"{OTHER_VERSIONS}/a/model": "a"}
+    assert read(laptop.out) == {"model": "b", "same": "x", "only/a": "1", f"{ASIDE}/a/model": "a"}
     assert "The job did not finish on a, whose versions of model are in" in laptop.messages[-1]
     laptop.deliver(laptop.launch(), {A: {"model": "new", "same": "x"}})
-    assert read(laptop.out) == {"model": "new", "same": "x"}
-    assert sorted(path.name for path in laptop.out.iterdir()) == ["model", "same"]
+    assert read(laptop.out) == {"model": "new", "same": "x", f"{ASIDE}/a/model": "a"}
 
 
 def trainer_results(machine, weights="trained", **others):
@@ -158,6 +159,8 @@ def test_a_healthy_team_ends_without_a_warning(laptop):
         f"Stored the results in {laptop.out}: 10 files new or changed. The weights are identical on a, b."
     ]
     assert (laptop.out / OTHER_VERSIONS / "b" / "training_args.bin").exists()
+    laptop.deliver(laptop.launch(), {A: trainer_results(A)})
+    assert not (laptop.out / OTHER_VERSIONS).exists()  # such routine copies do not pile up
 
 
 @pytest.mark.parametrize(
@@ -198,7 +201,7 @@ def test_lightning_checkpoints_are_compared_by_their_tensors(laptop, key, other_
     laptop.deliver(laptop.launch(), {A: results(A, 1.0), B: results(B, other_weight)})
     assert len(laptop.messages) == (2 if warns else 1)
     assert ("differ between the machines: last.ckpt. The" in laptop.messages[-1]) == warns
-    assert (laptop.out / OTHER_VERSIONS / "b" / "last.ckpt").exists()
+    assert (laptop.out / (ASIDE if warns else OTHER_VERSIONS) / "b" / "last.ckpt").exists()
 
 
 def test_the_last_checkpoint_is_compared_if_it_is_the_only_saved_model(laptop):
@@ -243,7 +246,7 @@ def test_a_shipped_file_never_hides_another_machines_result(laptop):
 def test_a_model_that_is_saved_again_with_the_same_bytes_is_a_result(laptop):
     write(laptop.out, {"model": dated("best", 1000)})
     laptop.deliver(laptop.launch(), {A: {"model": dated("best", 2000)}}, {B: {"model": "worse"}})
-    assert read(laptop.out) == {"model": "best", f"{OTHER_VERSIONS}/b/model": "worse"}
+    assert read(laptop.out) == {"model": "best", f"{ASIDE}/b/model": "worse"}
 
 
 def test_local_changes_survive(laptop):
@@ -252,7 +255,7 @@ def test_local_changes_survive(laptop):
     mine = {"model": "mine", "notes": "mine", "temp": "mine", "new": "mine", "dir/file": "mine"}
     write(laptop.out, mine)
     laptop.deliver(job, {A: {"model": "job", "notes": "old", "new": "job", "dir": "job", "temp/x": "job"}})
-    aside = {f"{OTHER_VERSIONS}/a/{name}": "job" for name in ("model", "new", "dir", "temp/x")}
+    aside = {f"{ASIDE}/a/{name}": "job" for name in ("model", "new", "dir", "temp/x")}
     assert read(laptop.out) == mine | aside
     assert "would replace local changes" in laptop.messages[-1]
 
@@ -270,7 +273,7 @@ def test_results_are_not_written_through_a_link(laptop):
     (laptop.out / "link").symlink_to(laptop.root / "elsewhere")
     laptop.deliver(job, {A: {"link/file": "job"}})
     assert read(laptop.root / "elsewhere") == {}
-    assert read(laptop.out / OTHER_VERSIONS) == {"a/link/file": "job"}
+    assert read(laptop.out / ASIDE) == {"a/link/file": "job"}
 
 
 @pytest.mark.parametrize("order", [(1, 2), (2, 1)])
@@ -301,7 +304,7 @@ def test_a_checkpoint_that_was_written_locally_is_not_mixed_with_the_jobs(laptop
     job = laptop.launch()
     write(laptop.out, checkpoint(7))
     laptop.deliver(job, {A: checkpoint(5)})
-    assert read(laptop.out / OTHER_VERSIONS / "a") == checkpoint(5)
+    assert read(laptop.out / ASIDE / "a") == checkpoint(5)
     shutil.rmtree(laptop.out / OTHER_VERSIONS)
     assert read(laptop.out) == checkpoint(7)
 
@@ -321,7 +324,7 @@ def test_results_of_an_offline_machine_are_added_later(laptop):
     assert (read(laptop.out), laptop.delivery.received) == ({"model": "early"}, {B: True})
     laptop.offline = []
     assert laptop.deliver(job, *outputs)
-    assert read(laptop.out) == {"model": "final", f"{OTHER_VERSIONS}/b/model": "early"}
+    assert read(laptop.out) == {"model": "final", f"{ASIDE}/b/model": "early"}
     assert laptop.deliver(job, *outputs)
     assert "already stored" in laptop.messages[-1]
 
@@ -343,13 +346,12 @@ def test_unfetched_results_that_are_not_stored_are_a_failure(laptop):
     assert not laptop.deliver(older, {A: {"model": "1"}})
 
 
-def test_what_a_fetch_before_a_launch_sets_aside_outlives_the_next_results(laptop):
+def test_a_conflicting_version_outlives_the_next_results(laptop):
     job = laptop.launch()
     write(laptop.out, {"model": "smoke test"})
-    laptop.deliver(job, {A: {"model": "long run"}}, is_requested=False)
-    laptop.deliver(laptop.launch(), {A: {"model": "a"}}, {B: {"model": "b"}})
+    laptop.deliver(job, {A: {"model": "long run"}})
     laptop.deliver(laptop.launch(), {A: {"model": "last"}})
-    assert read(laptop.out) == {"model": "last", f"{OTHER_VERSIONS}/job=train.py-111111/a/model": "long run"}
+    assert read(laptop.out) == {"model": "last", f"{ASIDE}/a/model": "long run"}
 
 
 def test_pins_are_bounded_and_leave_the_users_pins_alone(laptop, monkeypatch):
@@ -381,7 +383,7 @@ def test_fetching_again_without_a_machine_keeps_its_results(laptop):
     assert read(laptop.out) == final
     laptop.offline = []
     assert laptop.deliver(job, {}, {B: early})
-    assert read(laptop.out) == final | {"log": "b", f"{OTHER_VERSIONS}/b/model": "early"}
+    assert read(laptop.out) == final | {"log": "b", f"{ASIDE}/b/model": "early"}
 
 
 def test_times_private_modes_and_empty_directories_arrive(laptop):
@@ -445,7 +447,8 @@ def test_read_only_results_are_replaced_deleted_and_set_aside(laptop):
         files = {name: dated(f"{name} {number}", 1e9 + number, 0o444) for name in ("model", f"log{number}")}
         other = {"model": dated(f"other {number}", 1e9, 0o444)}
         assert laptop.deliver(laptop.launch(), {A: files}, {B: other})
-    assert read(laptop.out) == {"model": "model 2", "log2": "log2 2", f"{OTHER_VERSIONS}/b/model": "other 2"}
+    aside = {f"{OTHER_VERSIONS}/job=train.py-{str(n) * 6}/b/model": f"other {n}" for n in (1, 2)}
+    assert read(laptop.out) == {"model": "model 2", "log2": "log2 2"} | aside
     assert stat.S_IMODE((laptop.out / "model").stat().st_mode) == 0o444
 
 

@@ -6,16 +6,17 @@ import os
 import re
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.base.platform import files
 from frogzmq.base.text import plural
-from frogzmq.fleet.remote.launcher.differences import Comparison, Staged
+from frogzmq.fabric.store.importing import absolute_path
+from frogzmq.fleet.remote.launcher.differences import Staged
 from frogzmq.fleet.remote.launcher.merging import Choice, LocalFile, Merge, Version, checkpoint_directories
-from frogzmq.fleet.remote.launcher.records import LINK_PREFIX, Fingerprint, fingerprint
-from frogzmq.fleet.remote.names import is_chunk, join_names
+from frogzmq.fleet.remote.launcher.records import LINK_PREFIX, Fingerprint, NotAFile, fingerprint
+from frogzmq.fleet.remote.names import is_chunk
 from frogzmq.fleet.remote.project import OTHER_VERSIONS, is_left_out, is_never_shipped
 
 _JOB_PREFIX = "job="  # of the other versions that are never deleted; no machine's directory has it
@@ -30,17 +31,20 @@ class Destination:
 
     Attributes:
         delivered: The files that deliveries have written, and that the user has not changed since.
+        local: The files that have been read.
     """
 
     def __init__(
         self, directory: Path, name: str, shipped: Mapping[str, Fingerprint], report: Callable[[str], None]
     ) -> None:
         self.delivered: dict[str, Fingerprint] = {}
+        self.local: dict[str, Fingerprint] = {}
         self._directory = directory
+        self._top = os.fspath(directory)
         self._name = name
         self._shipped = shipped
         self._report = report
-        self._local: dict[str, Fingerprint] = {}
+        self._real_directories: set[str] = set()  # those that were found to have no link in their path
 
     def read(self, versions: Iterable[Version], delivered: Mapping[str, Fingerprint]) -> dict[str, LocalFile]:
         """Return the local files that a merge of ``versions`` could affect."""
@@ -48,15 +52,21 @@ class Destination:
         for prefix in checkpoint_directories([*paths, *self._shipped, *delivered]):
             paths |= {f"{prefix}{file.name}" for file in (self._directory / prefix).glob("step-*")}
             paths |= {f"{prefix}chunks/{file.name}" for file in (self._directory / prefix).glob("chunks/*")}
-        local = {}
-        for path in paths | self._shipped.keys() | delivered.keys():
-            target = self._directory / path
-            if (target.is_symlink() or target.is_file()) and self._is_direct(target):
-                known = [file for file in (self._shipped.get(path), delivered.get(path)) if file]
-                current = self._local[path] = fingerprint(target, *known)
-                local[path] = LocalFile(current.digest, any(file.digest == current.digest for file in known))
-        self.delivered = {path: file for path, file in self._local.items() if delivered.get(path) == file}
-        return local
+        for path in (paths | self._shipped.keys() | delivered.keys()) - self.local.keys():
+            if file := self._examine(path, self._shipped.get(path), delivered.get(path)):
+                self.local[path] = file
+        self.delivered = {path: file for path, file in self.local.items() if _has(delivered, path, file)}
+        return {
+            path: LocalFile(file.digest, path in self.delivered or _has(self._shipped, path, file))
+            for path, file in self.local.items()
+        }
+
+    def _examine(self, path: str, *known: Fingerprint | None) -> Fingerprint | None:
+        """Return None unless ``path`` is a file or a link, and is not behind a link."""
+        if self._is_directory(path.rpartition("/")[0]):
+            with suppress(FileNotFoundError, NotAFile):
+                return fingerprint(absolute_path(self._top, path), *known)
+        return None
 
     def directories_before(self, time_s: float, prefix: str = "") -> Iterator[str]:
         """Yield the directories that a launch at ``time_s`` has shipped as they are now, innermost first."""
@@ -77,6 +87,7 @@ class Destination:
             directories: The modification time and the mode of each of the job's directories.
             empty: The directories to create although no file needs them.
         """
+        self._real_directories.clear()
         paths = (path for path in directories if path and self._is_directory(path))
         times = {path: (self._directory / path).stat().st_mtime_ns for path in paths}
         self._touch_rewritten(staged)
@@ -88,10 +99,11 @@ class Destination:
         for path in merge.deleted_directories:
             with suppress(OSError):
                 (self._directory / path).rmdir()
+        self._real_directories.clear()
         kept = set(filter(self._is_directory, times))
         conflicts = [choice for choice in blocked if not self._write(choice, staged)]
         for path in empty:
-            if self._is_direct(self._directory / path) and not os.path.lexists(self._directory / path):
+            if self._is_direct(path) and not os.path.lexists(self._directory / path):
                 (self._directory / path).mkdir(parents=True)
         for path, (mtime_ns, mode) in directories.items():
             if path and self._is_directory(path):
@@ -107,21 +119,24 @@ class Destination:
         return f"{plural(written, 'file')} new or changed{removed}"
 
     def _parents(self, choices: Iterable[Choice]) -> set[Path]:
-        parents = {(self._directory / choice.path).parent for choice in choices}
-        return {self._directory, *(parent for parent in parents if parent.is_dir())}
+        parents = {"", *(choice.path.rpartition("/")[0] for choice in choices)}
+        return {self._directory / parent for parent in parents if self._is_directory(parent)}
 
     def _touch_rewritten(self, staged: Staged) -> None:
         """Update the time and mode of the files that the job has written again with the same content."""
-        for path, file in self._local.items():
+        for path, file in self.local.items():
             source = staged.get((path, file.digest))
-            if source and not source.is_symlink() and (mtime_ns := source.stat().st_mtime_ns) > file.mtime_ns:
+            if not source or not (path in self.delivered or _has(self._shipped, path, file)):
+                continue
+            info = source.lstat()
+            if stat.S_ISREG(info.st_mode) and info.st_mtime_ns > file.mtime_ns and self._is_unchanged(path):
                 with suppress(OSError):
-                    os.utime(self._directory / path, ns=(mtime_ns, mtime_ns))
-                    self._local[path] = self._note_delivered(path, file.digest)
-                    (self._directory / path).chmod(stat.S_IMODE(source.stat().st_mode))
+                    os.utime(self._directory / path, ns=(info.st_mtime_ns, info.st_mtime_ns))
+                    self.local[path] = self._note_delivered(path, file.digest)
+                    (self._directory / path).chmod(stat.S_IMODE(info.st_mode))
 
     def _note_delivered(self, path: str, digest: str) -> Fingerprint:
-        info = (self._directory / path).lstat()
+        info = os.lstat(absolute_path(self._top, path))
         stamp = (0, 0) if digest.startswith(LINK_PREFIX) else (info.st_size, info.st_mtime_ns)
         self.delivered[path] = Fingerprint(*stamp, digest)
         return self.delivered[path]
@@ -152,31 +167,33 @@ class Destination:
                 (self._directory / parent).rmdir()
 
     def _is_directory(self, path: str) -> bool:
-        target = self._directory / path
-        return target.is_dir() and os.path.realpath(target) == os.fspath(target)
+        if path not in self._real_directories:
+            target = absolute_path(self._top, path)
+            if os.path.isdir(target) and os.path.realpath(target) == target:
+                self._real_directories.add(path)
+        return path in self._real_directories
 
-    def _is_direct(self, target: Path) -> bool:
-        """Return whether the way to ``target`` passes neither a link nor a file."""
-        parent = next(parent for parent in target.parents if os.path.lexists(parent))
-        return parent.is_dir() and os.path.realpath(parent) == os.fspath(parent)
+    def _is_direct(self, path: str) -> bool:
+        """Return whether the way to ``path`` passes neither a link nor a file."""
+        parent = path.rpartition("/")[0]
+        if self._is_directory(parent):
+            return True
+        return bool(parent) and not os.path.lexists(self._directory / parent) and self._is_direct(parent)
 
     def _is_unchanged(self, path: str) -> bool:
-        """Return whether ``path`` is as it was when the merge was planned, and nothing else is in its way."""
-        target = self._directory / path
-        if not self._is_direct(target):
+        """Return whether ``path`` is as it was when it was read, and nothing else is in its way."""
+        if not self._is_direct(path):
             return False
-        if not os.path.lexists(target):
+        if not os.path.lexists(absolute_path(self._top, path)):
             return True
-        known = self._local.get(path)
-        is_file = target.is_symlink() or target.is_file()
-        return known is not None and is_file and fingerprint(target, known) == known
+        known = self.local.get(path)
+        return known is not None and self._examine(path, known) == known
 
     def keep_displaced(self, merge: Merge, base: Mapping[str, Fingerprint], job: str) -> None:
         """Keep the results of ``job``, if the merge would replace some that are not in its ``base``."""
         unseen = []
         for path, file in self.delivered.items():
-            is_in_base = path in base and base[path].digest == file.digest
-            if not is_in_base and not any(map(is_never_shipped, path.split("/"))):
+            if not _has(base, path, file) and not any(map(is_never_shipped, path.split("/"))):
                 unseen.append(path)
         if {*merge.deletions, *(choice.path for choice in merge.writes)}.isdisjoint(unseen):
             return
@@ -186,14 +203,10 @@ class Destination:
             f"is in {job_versions(self._name, job)}."
         )
 
-    def keep_replaced(self, merge: Merge, job: str) -> bool:
-        """Keep the shipped files that the merge would replace or delete. Return whether there are any."""
-        paths = {*merge.deletions, *(choice.path for choice in merge.writes)} & self._local.keys()
-        paths = {
-            path
-            for path in paths & self._shipped.keys()
-            if self._local[path].digest == self._shipped[path].digest
-        }
+    def keep_replaced(self, merge: Merge, job: str, live: Collection[str]) -> bool:
+        """Keep the shipped and ``live`` files that the merge would replace. Return whether there are any."""
+        paths = {*merge.deletions, *(choice.path for choice in merge.writes)} & self.local.keys()
+        paths = {path for path in paths if path in live or _has(self._shipped, path, self.local[path])}
         if paths:
             self._copy(paths, self._make_other_versions() / _job_directory(job) / REPLACED)
         return bool(paths)
@@ -213,7 +226,8 @@ class Destination:
         for path in self.delivered:
             _move(self._directory / path, root / path)
             self._remove_empty_parents(path)
-        self._local.clear()
+        self.local.clear()
+        self._real_directories.clear()
         self._report(
             f"{self._name} had the files of another attempt. They are now in "
             f"{job_versions(self._name, attempt)}."
@@ -226,7 +240,7 @@ class Destination:
         return root
 
     def delete_other_versions(self) -> None:
-        """Delete the versions that the previous results have set aside, except those that are kept by job."""
+        """Delete the routine copies that the previous results have set aside."""
         root = self._directory / OTHER_VERSIONS
         temporary = [root]
         if any(root.glob(f"{_JOB_PREFIX}*")):
@@ -235,24 +249,14 @@ class Destination:
             if path.is_dir():
                 files.remove_tree(path, check=True)
 
-    def set_aside(self, merge: Merge, staged: Staged, comparison: Comparison, lasting_for: str) -> None:
-        """Keep the versions that were not stored in place: permanently, if ``lasting_for`` names the job."""
-        choices = [*merge.differing, *merge.conflicts, *merge.held_back]
+    def set_aside(self, choices: Collection[Choice], staged: Staged, job: str) -> None:
+        """Keep versions that are not stored in place: permanently, or without a ``job`` as routine copies."""
         if not choices:
             return
-        root = self._make_other_versions() / (_job_directory(lasting_for) if lasting_for else "")
-        for choice in choices:
-            _move(staged[choice.path, choice.digest], root / _safe_name(choice.machine) / choice.path)
-        where = os.path.join(self._name, root.relative_to(self._directory))
-        where += "" if lasting_for else " until the next results arrive"
-        if merge.conflicts:
-            paths = join_names(sorted({_shown_path(choice.path) for choice in merge.conflicts}, key=len))
-            self._report(
-                "warning: These files would replace local changes, so they were not stored in place: "
-                f"{paths}. They are in {where}."
-            )
-        for message in comparison.describe_differences(where):
-            self._report(message)
+        root = self._make_other_versions() / (_job_directory(job) if job else "")
+        for machine, path, digest in choices:
+            _clear_way(root / _safe_name(machine), path)
+            _move(staged[path, digest], root / _safe_name(machine) / path)
 
 
 def job_versions(directory: str, job: str) -> str:
@@ -260,12 +264,12 @@ def job_versions(directory: str, job: str) -> str:
     return os.path.join(directory, OTHER_VERSIONS, _job_directory(job))
 
 
+def _has(known: Mapping[str, Fingerprint], path: str, file: Fingerprint) -> bool:
+    return path in known and known[path].digest == file.digest
+
+
 def _count_results(paths: Iterable[str]) -> int:
     return sum(not is_chunk(path) for path in paths)
-
-
-def _shown_path(path: str) -> str:
-    return f"{path.rpartition('/')[0]}/" if is_chunk(path) else path
 
 
 def _safe_name(name: str) -> str:
@@ -276,6 +280,18 @@ def _job_directory(job: str) -> str:
     return _JOB_PREFIX + _safe_name(job)
 
 
+def _clear_way(target: Path, path: str) -> None:
+    """Delete what an earlier fetch from the same machine has in the way of ``path``, such as a link."""
+    for name in path.split("/"):
+        target /= name
+        if not files.is_real_directory(target):
+            break
+    files.remove_tree(target, check=True)
+
+
 def _move(source: Path, target: Path) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    files.replace(source, target)
+    try:
+        files.replace(source, target)
+    except FileNotFoundError:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        files.replace(source, target)

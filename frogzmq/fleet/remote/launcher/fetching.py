@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Collection
@@ -9,11 +10,21 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from frogzmq.errors import FrogError, PeerUnreachable
+from frogzmq.base.text import format_bytes
+from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.client.downloads import use_content
 from frogzmq.fabric.client.store import FetchCanceled, StoreClient
 from frogzmq.fabric.store.disk import Store
-from frogzmq.fabric.wire.launch import Done, FetchedRequest, FilesReply, FilesRequest, Results
+from frogzmq.fabric.wire.content import ContentManifest
+from frogzmq.fabric.wire.launch import (
+    Done,
+    FetchedRequest,
+    FilesReply,
+    FilesRequest,
+    JobState,
+    JobStatus,
+    Results,
+)
 from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster, Survey
 from frogzmq.fleet.remote.launcher.contents import Contents
 from frogzmq.fleet.remote.launcher.display import Display
@@ -21,25 +32,33 @@ from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import list_jobs
 from frogzmq.fleet.remote.launcher.machines import Absence, Machine
+from frogzmq.fleet.remote.launcher.other_files import OtherFilesDelivery, has_returned
 from frogzmq.fleet.remote.launcher.paths import overlap
-from frogzmq.fleet.remote.launcher.records import AwaitedRecord, DeliveryKind, Records
-from frogzmq.fleet.remote.launcher.results import Delivery, Offer
+from frogzmq.fleet.remote.launcher.records import AwaitedRecord, Records
+from frogzmq.fleet.remote.launcher.results import Delivery, Offer, display_name
 from frogzmq.fleet.remote.names import join_names, quote, quote_job
 from frogzmq.fleet.remote.snapshots import Snapshot
 
 POLL_S = 1.0
 STALL_TIMEOUT_S = 600.0  # for a worker that makes no progress in reading the files
+MAX_OTHER_BYTES = 1 << 30  # of one machine's other files, unless the user asks for them
 
 
 class Fetch:
-    """Fetches the files of ``job``, from the machines on which it has ended. See also ``Delivery``."""
+    """Fetches the files of ``job``, from the machines on which it has ended. See also ``Delivery``.
 
-    def __init__(self, cluster: Cluster, job: Job, display: Display, *, is_requested: bool = True) -> None:
-        self._is_requested = is_requested
+    With ``is_live``, it also takes the current files of the machines on which it is running.
+    """
+
+    def __init__(self, cluster: Cluster, job: Job, display: Display, *, is_live: bool = False) -> None:
+        self._is_live = is_live
         self._cluster = cluster
         self._job = job
         self._display = display
         self._name = quote_job(job.full_name)
+        self._running = [
+            machine for machine, status in job.statuses.items() if is_live and is_running(status)
+        ]
 
     def results(self, output: Path | None, silent: Collection[Machine] = ()) -> bool:
         """Store the results in ``output``, or else where they were launched from. Return False on a failure.
@@ -57,10 +76,14 @@ class Fetch:
             say(f"To fetch its results, run `frogzmq logs {self._name} --output DIR`.")
             return True
         machines = [machine for machine, status in job.statuses.items() if status.results is not Results.NONE]
+        machines += self._running
         if not machines:
             say(f"No machine has results to send for {job.info.output}.")
-        command = f"frogzmq logs -f {self._name}" + (f" --output {quote(output)}" if output else "")
-        received, is_stored = self._deliver(machines, directory, "output", command, again=output is not None)
+        command = f"frogzmq logs {'' if self._is_live else '-f '}{self._name}"
+        command += f" --output {quote(output)}" if output else ""
+        received, is_stored = self._deliver(Delivery, machines, directory, command, again=output is not None)
+        if self._is_live:
+            return is_stored
         for machine, is_complete in received.items():
             with suppress(FrogError):  # the worker then keeps the results
                 request = FetchedRequest(id=job.info.id, is_complete=is_complete)
@@ -76,62 +99,116 @@ class Fetch:
             self._cluster.records.settle(job.job_id)
         return is_stored
 
-    def other_files(self, directory: Path | None) -> bool:
-        """Store what the job wrote elsewhere in ``directory``, or only list it. Return False on a failure."""
-        if directory is None:
-            self._list_other_files()
-            return True
+    def return_other_files(self) -> bool:
+        """Store the job's other files where it was launched from, or list them. Return False on a failure."""
+        job, records = self._job, self._cluster.records
+        root = self._root()
+        sizes = [status.other_bytes for status in job.statuses.values() if status.other_files]
+        is_stored = True
+        if root is None or not sizes or max(sizes) > MAX_OTHER_BYTES:
+            self.list_other_files()
+        else:
+            try:
+                is_stored = self.other_files(root, is_requested=False)
+            except (
+                ConfigError
+            ) as error:  # such as a read-only directory, which must not end a sweep's command
+                self._display.say(str(error))
+                is_stored = False
+        if root is not None and is_stored and job.has_ended and not job.unended:
+            records.settle_other_files(root, [job.job_id])
+        return is_stored
+
+    def other_files(self, directory: Path, *, is_requested: bool = True) -> bool:
+        """Store what the job wrote outside its output in ``directory``. Return False on a failure."""
         machines = [machine for machine, status in self._job.statuses.items() if status.other_files]
+        machines += self._running
         if not machines:
             self._display.say(
                 f"No reachable worker has other files of job {self._job.full_name}. The job wrote none, or "
-                "they were deleted to make room for newer jobs."
+                "they have been fetched before."
             )
             return False
         command = f"frogzmq logs {self._name} --other-files {quote(directory)}"
-        received, is_stored = self._deliver(machines, directory, "others", command, again=True)
+        max_bytes = math.inf if is_requested else MAX_OTHER_BYTES
+        received, is_stored = self._deliver(
+            OtherFilesDelivery, machines, directory, command, again=is_requested, max_bytes=max_bytes
+        )
         for machine, is_complete in received.items():
             with suppress(FrogError):  # the worker then keeps the files
                 request = FetchedRequest(id=self._job.id, is_complete=is_complete, other_files=True)
                 self._cluster.request(machine, request, Done)
         return is_stored
 
-    def _list_other_files(self) -> None:
+    def list_other_files(self) -> bool:
+        """Name the other files that have not come back, and return whether there are any."""
         statuses = {machine: status for machine, status in self._job.statuses.items() if status.other_files}
-        if not statuses:
-            return
+        root = self._root()
+        if not statuses or (root and has_returned(self._cluster.records, root, self._job)):
+            return False
         output = self._job.info.output
-        what = f"files outside {output}" if output else "files, and it has no --output"
-        self._display.say(f"The job wrote {what}. They remain on the workers for now:")
+        what = f"files outside {output}" if output else "files"
+        is_large = any(status.other_bytes > MAX_OTHER_BYTES for status in statuses.values())
+        why = f"They exceed {format_bytes(MAX_OTHER_BYTES)}, so they" if is_large else "They"
+        self._display.say(f"The job wrote {what}. {why} remain on the workers:")
         for machine, status in statuses.items():
             self._display.line(f"  {machine.name}: {status.other_files}")
-        self._display.line(f"  To fetch them, run `frogzmq logs {self._name} --other-files DIR`.")
+        directory = quote(display_name(root)) if root else "DIR"
+        self._display.line(f"  To fetch them, run `frogzmq logs {self._name} --other-files {directory}`.")
+        return True
+
+    def _root(self) -> Path | None:
+        """Return the directory from which this machine has launched the job, if that still exists."""
+        project = self._cluster.records.project(launch_id(self._job.info))
+        return Path(project.root) if project and os.path.isdir(project.root) else None
+
+    def _names_file(self, path: Path) -> bool:
+        """Return whether an output file is stored as ``path``, rather than in it."""
+        if path.exists():
+            return not path.is_dir()
+        launch, output = self._cluster.records.launch(self._job.job_id), Path(self._job.info.output)
+        is_similar = path.name == output.name or (bool(path.suffix) and path.suffix == output.suffix)
+        return is_similar or (launch is not None and Path(launch.directory) == path)
 
     def _deliver(
-        self, machines: list[Machine], directory: Path, kind: DeliveryKind, command: str, *, again: bool
+        self,
+        kind: type[Delivery],
+        machines: list[Machine],
+        path: Path,
+        command: str,
+        *,
+        again: bool,
+        max_bytes: float = math.inf,
     ) -> tuple[dict[Machine, bool], bool]:
         """Return ``Delivery.received``, and whether the files of all ``machines`` were stored."""
         if not machines:
             return {}, True
         runtime = self._cluster.calls.directory
-        delivery = Delivery(
-            self._job,
-            directory,
-            self._cluster.records,
-            self._display.say,
-            kind,
-            is_requested=self._is_requested,
-        )
         try:
-            replies = self._request(machines, command, other_files=kind == "others")
-            if not replies:
-                return {}, False
+            replies = self._request(machines, command, other_files=kind is OtherFilesDelivery)
             offers = [
-                Offer(machine, Snapshot(reply.content, reply.attributes), reply.synchronized)
+                Offer(
+                    machine, Snapshot(reply.content, reply.attributes), reply.synchronized, reply.unfinished
+                )
                 for machine, reply in replies.items()
+                if reply.content
             ]
+            if not offers:
+                if replies:
+                    self._display.say(f"The job has written no {kind.WHAT} yet.")
+                return {}, len(replies) == len(machines)
+            has_file = kind is Delivery and any(reply.is_file for reply in replies.values())
+            delivery = kind(
+                self._job,
+                path,
+                self._cluster.records,
+                self._display.say,
+                is_live=self._is_live or any(reply.is_live for reply in replies.values()),
+                is_file=has_file and self._names_file(path),
+            )
             with Store.of_peer(runtime) as store, StoreClient(runtime) as client:
-                is_stored = delivery.run(store, offers, partial(self._fetch, client, store), again=again)
+                fetch = partial(self._fetch, client, store, max_bytes=max_bytes)
+                is_stored = delivery.run(store, offers, fetch, again=again)
         except KeyboardInterrupt:
             with suppress(OSError):
                 self._display.say(f"Interrupted. To fetch the files later, run `{command}`.")
@@ -155,10 +232,11 @@ class Fetch:
                     reply = self._cluster.request(machine, request, FilesReply)
                     if reply.done_bytes != waiting[machine][0]:
                         waiting[machine] = reply.done_bytes, time.monotonic()
-                    if not reply.content and time.monotonic() < waiting[machine][1] + STALL_TIMEOUT_S:
+                    is_ready = bool(reply.content) or reply.is_empty
+                    if not is_ready and time.monotonic() < waiting[machine][1] + STALL_TIMEOUT_S:
                         self._display.activity(machine.name, "Reading", reply.done_bytes, reply.total_bytes)
                         continue
-                    problem = "" if reply.content else f"It has made no progress for {STALL_TIMEOUT_S:g} s."
+                    problem = "" if is_ready else f"It has made no progress for {STALL_TIMEOUT_S:g} s."
                 except FrogError as error:
                     problem = str(Absence.of(error))
                 del waiting[machine]
@@ -175,9 +253,26 @@ class Fetch:
         return replies
 
     def _fetch(
-        self, client: StoreClient, store: Store, digest: str, sources: list[Machine], use: Callable[[], None]
+        self,
+        client: StoreClient,
+        store: Store,
+        digest: str,
+        sources: list[Machine],
+        use: Callable[[], None],
+        max_bytes: float,
     ) -> None:
-        progress = partial(self._display.progress, f"Fetching the files of {sources[0].name}")
+        def check(size: int) -> None:
+            if size > max_bytes:  # although the worker has announced less
+                raise ConfigError(f"They exceed {format_bytes(MAX_OTHER_BYTES)}.")
+
+        def progress(done: int, total: int) -> None:
+            check(total)
+            self._display.progress(f"Fetching the files of {sources[0].name}", done, total)
+
+        def check_and_use(manifest: ContentManifest) -> None:
+            check(manifest.size)
+            use()
+
         fetch = partial(
             client.fetch,
             digest,
@@ -188,11 +283,39 @@ class Fetch:
         )
         try:
             with self._cluster.watch_offline(sources) as all_offline:
-                use_content(store, digest, partial(fetch, cancel=all_offline), lambda manifest: use())
+                use_content(store, digest, partial(fetch, cancel=all_offline), check_and_use)
         except FetchCanceled:
             raise PeerUnreachable("It is offline. The data that has arrived is kept.") from None
         finally:
             progress(0, 0)
+
+
+def is_running(status: JobStatus) -> bool:
+    return status.state in (JobState.RUNNING, JobState.STOPPING)
+
+
+def fetch_previous_other_files(
+    records: Records, connect: Callable[[], Cluster], root: Path, display: Display
+) -> None:
+    """Fetch the other files of the earlier launches from ``root``, because a script may resume from them."""
+    record = records.root(root)
+    if record is None or not record.awaited:
+        return
+    cluster = connect()
+    answers = Survey(cluster, cluster.machines).of_connected()
+    jobs = [job for job in list_jobs(answers) if launch_id(job.info) in record.awaited]
+    unsettled = set()
+    for job in reversed(jobs):
+        is_stored = job.has_ended
+        has_files = any(status.other_files for status in job.statuses.values())
+        if is_stored and has_files and not has_returned(records, root, job):
+            display.say(f"Job {job.full_name} has ended, and wrote files that this job may need.")
+            is_stored = Fetch(cluster, job, display).return_other_files()
+        if not is_stored or job.unended:
+            unsettled.add(launch_id(job.info))
+    may_be_hidden = any(isinstance(answer, Absence) and answer.is_unreachable for answer in answers.values())
+    seen = {launch_id(job.info) for job in jobs} if may_be_hidden else set(record.awaited)
+    records.settle_other_files(root, seen - unsettled)
 
 
 def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, display: Display) -> None:
@@ -211,7 +334,7 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
         problem = "it has not ended"
     elif job is not None and job.results is not Results.NONE:
         display.say(f"Fetching the results of job {job.full_name} into {name} first.")
-        if Fetch(cluster, job, display, is_requested=False).results(None, silent):
+        if Fetch(cluster, job, display).results(None, silent):
             return
         problem = "they could not be fetched"
     elif silent:
@@ -246,7 +369,8 @@ def warn_about_unfetched(
     for job in list_jobs(answers):
         info = job.info
         is_open = job.results is Results.UNFETCHED and info.job_id != awaited_id
-        if is_open and info.launcher == cluster.calls.me.peer and overlap(info.output, contents.output):
+        is_own = is_open and info.launcher == cluster.calls.me.peer
+        if is_own and overlap(local_output(cluster.records, job), contents.output):
             if (launch := cluster.records.launch(job.job_id)) and launch.is_abandoned:
                 continue
             project = cluster.records.project(launch_id(info))  # its directory may have been renamed
@@ -259,12 +383,7 @@ def warn_about_unfetched(
         )
 
 
-def latest_jobs(records: Records, jobs: list[Job], root: Path, outputs: Collection[str]) -> dict[str, Job]:
-    """Return the latest of the ``jobs`` that was launched into each of the ``outputs`` in ``root``."""
-    wanted, found = set(outputs), {}
-    for job in jobs:
-        output = job.info.output if job.known or not job.has_ended else ""  # otherwise it has never run
-        if output in wanted and (launch := records.launch(job.job_id)) and Path(launch.root) == root:
-            found[output] = job
-            wanted.remove(output)
-    return found
+def local_output(records: Records, job: Job) -> str:
+    """Return where a job's results belong, relative to the directory that it was launched from."""
+    launch = records.launch(job.job_id)
+    return launch.output if launch else job.info.output

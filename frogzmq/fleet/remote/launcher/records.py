@@ -5,10 +5,11 @@ The records are JSON files in ``launches/`` in the peer's state directory.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeVar
@@ -20,10 +21,12 @@ from frogzmq.base.files import describe_os_error, explain_os_errors, locked_dire
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import absolute_path
 from frogzmq.fabric.wire.outputs import SyncPoint
 
 MAX_RECORDS = 5000  # of each kind, which is more than a keeper can queue
 MAX_PINNED_LAUNCHES = 8
+MAX_AWAITED_LAUNCHES = 32  # of one working directory, for their other files
 MAX_PIN_AGE_S = 14 * 86400.0
 LOCK_TIMEOUT_S = 60.0
 READ_BYTES = 1 << 20
@@ -38,16 +41,22 @@ class Fingerprint(NamedTuple):
     digest: str
 
 
-def fingerprint(path: Path, *known: Fingerprint | None) -> Fingerprint:
+class NotAFile(OSError):
+    """A path is neither a regular file nor a link."""
+
+
+def fingerprint(path: str | Path, *known: Fingerprint | None) -> Fingerprint:
     """Hash a file, unless its metadata matches one of the ``known`` fingerprints. A link is not followed."""
-    info = path.lstat()
+    info = os.lstat(path)
     if stat.S_ISLNK(info.st_mode):
         return Fingerprint(0, 0, LINK_PREFIX + os.readlink(path).replace(os.sep, "/"))
+    if not stat.S_ISREG(info.st_mode):
+        raise NotAFile(errno.EINVAL, "It is not a file", os.fspath(path))
     for candidate in known:
         if candidate is not None and candidate[:2] == (info.st_size, info.st_mtime_ns):
             return candidate
     hasher = blake3()
-    with path.open("rb") as file:
+    with open(path, "rb", buffering=0) as file:
         while data := file.read(READ_BYTES):
             hasher.update(data)
     return Fingerprint(info.st_size, info.st_mtime_ns, hasher.hexdigest())
@@ -63,12 +72,15 @@ class LaunchRecord(_Record):
     """A launch from this machine that has an output directory."""
 
     root: str  #: The working directory.
-    directory: str  #: The output directory, as an absolute path.
-    shipped: dict[str, Fingerprint]  #: Its files at the launch.
+    directory: str  #: The output directory or file, as an absolute path.
+    shipped: dict[str, Fingerprint]  #: Its files at the launch. An output file is listed by its name.
     existed: bool = False  #: Whether it existed then.
-    recipe: dict[str, str] = {}  #: The digests of its command and its files.
-    stale_recipe: dict[str, str] = {}  #: Another one, whose finished results were among the shipped files.
     is_abandoned: bool = False  #: Whether the user has deleted the directory, and launched into it again.
+
+    @property
+    def output(self) -> str:
+        """The ``directory``, relative to the ``root``."""
+        return Path(os.path.relpath(self.directory, self.root)).as_posix()
 
 
 class ProjectRecord(_Record):
@@ -78,6 +90,28 @@ class ProjectRecord(_Record):
     search_path: list[str]  #: The directories in it from which the script may import.
     shipped_apart: list[str]  #: The shared paths and the output directory.
     sync_output: bool = False
+
+
+class RootRecord(_Record):
+    """The launches from a working directory."""
+
+    shipped_apart: list[str] = []  #: As in all their ``ProjectRecord``s.
+    awaited: list[str] = []  #: The ids of those whose other files may still have to be fetched.
+
+
+class ReturnedFile(NamedTuple):
+    """One of a job's other files, as it was stored."""
+
+    file: Fingerprint
+    created_at: float  #: When the job was launched.
+    sweep: str = ""  #: The id of the job's sweep.
+    line: int = 0
+
+
+class ReturnedRecord(_Record):
+    """The other files that a directory has received from all jobs."""
+
+    files: dict[str, ReturnedFile] = {}
 
 
 class AwaitedRecord(_Record):
@@ -104,7 +138,6 @@ class DeliveryRecord(_Record):
     """The latest results that an output directory has received."""
 
     job: str = ""  #: The job's full name.
-    recipe: dict[str, str] = {}  #: Its ``LaunchRecord``'s, or the stale one if any such file remains.
     attempt: str = ""  #: The id of its attempt, if it has retries.
     created_at: float = 0.0  #: When that job was launched.
     digests: list[str] = []  #: The machines' output directories that were merged (see ``results``).
@@ -114,6 +147,7 @@ class DeliveryRecord(_Record):
     outdated: dict[str, str] = {}  #: The digests of the files whose newer versions were held back.
     sync_points: dict[str, SyncPoint] = {}  #: For the ``sources`` of a job with ``--sync-output``.
     snapshot: dict[str, str] | None = None  #: The files' digests, if only such a snapshot was delivered.
+    live: list[str] = []  #: Those of the ``files`` that were fetched while the job was running.
 
 
 class _PinnedLaunch(BaseModel):
@@ -141,22 +175,20 @@ class Records:
     def launch(self, job_id: str) -> LaunchRecord | None:
         return self._read(f"job-{job_id}", LaunchRecord)
 
-    def save_launch(
-        self, job_id: str, root: Path, output: str, paths: Iterable[str], **recipes: dict[str, str]
-    ) -> None:
-        """Remember the files with which the directory ``output`` in ``root`` is about to be shipped."""
+    def save_launch(self, job_id: str, root: Path, output: str, paths: Iterable[str]) -> None:
+        """Remember the files with which ``output`` in ``root`` is shipped. A file needs no ``paths``."""
         directory = root / output
         delivered = self.delivery(directory).files
+        top = os.fspath(directory)
+        if directory.is_file():
+            top, name = os.path.split(os.path.realpath(directory))
+            paths = [name]
         try:
-            shipped = {path: fingerprint(directory / path, delivered.get(path)) for path in paths}
+            shipped = {path: fingerprint(absolute_path(top, path), delivered.get(path)) for path in paths}
         except OSError as error:
             raise ConfigError(f"Cannot read {error.filename}: {describe_os_error(error, root)}.") from None
         record = LaunchRecord(
-            root=str(root),
-            directory=str(directory),
-            shipped=shipped,
-            existed=directory.is_dir(),
-            **recipes,
+            root=str(root), directory=str(directory), shipped=shipped, existed=directory.exists()
         )
         self._write(f"job-{job_id}", record)
 
@@ -166,6 +198,8 @@ class Records:
         if launch is None:
             return False
         directory = Path(launch.directory)
+        if directory.is_file():
+            return False
         delivery = self.delivery(directory)
         if not directory.is_dir():
             return launch.existed or bool(launch.shipped) or delivery.job == full_name
@@ -177,7 +211,33 @@ class Records:
         return self._read(f"project-{job_id}", ProjectRecord)
 
     def save_project(self, job_id: str, record: ProjectRecord) -> None:
+        """Record a launch, and await its other files."""
         self._write(f"project-{job_id}", record)
+        with self._edit_root(Path(record.root)) as root:
+            root.shipped_apart = sorted({*root.shipped_apart, *record.shipped_apart})
+            root.awaited = [*root.awaited, job_id][-MAX_AWAITED_LAUNCHES:]
+
+    def root(self, root: Path) -> RootRecord | None:
+        return self._read(_name_for("root", root), RootRecord)
+
+    def settle_other_files(self, root: Path, job_ids: Collection[str]) -> None:
+        """Stop awaiting the other files of these jobs or sweeps."""
+        if (known := self.root(root)) and any(job_id in job_ids for job_id in known.awaited):
+            with self._edit_root(root) as record:
+                record.awaited = [job_id for job_id in record.awaited if job_id not in job_ids]
+
+    @contextmanager
+    def _edit_root(self, root: Path) -> Iterator[RootRecord]:
+        with locked_directory(self._directory, "launch records", LOCK_TIMEOUT_S, DeadlineExceeded):
+            record = self.root(root) or RootRecord()
+            yield record
+            self._write(_name_for("root", root), record)
+
+    def returned(self, directory: Path) -> dict[str, ReturnedFile]:
+        return (self._read(_name_for("returned", directory), ReturnedRecord) or ReturnedRecord()).files
+
+    def save_returned(self, directory: Path, returned: dict[str, ReturnedFile]) -> None:
+        self._write(_name_for("returned", directory), ReturnedRecord(files=returned))
 
     def awaited(self, directory: Path) -> AwaitedRecord | None:
         return self._read(_name_for("awaited", directory), AwaitedRecord)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -17,25 +17,25 @@ from frogzmq.errors import FrogError
 from frogzmq.fabric.store import staging
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.spans import COARSE_TICK_NS
-from frogzmq.fabric.wire.launch import JobState, Results
+from frogzmq.fabric.wire.launch import JobState, JobStatus, Results
 from frogzmq.fabric.wire.outputs import SyncPoint
-from frogzmq.fleet.remote.launcher.destination import Destination
-from frogzmq.fleet.remote.launcher.differences import Comparison
-from frogzmq.fleet.remote.launcher.incoming import Fetcher, Incoming
+from frogzmq.fleet.remote.launcher.destination import Destination, job_versions
+from frogzmq.fleet.remote.launcher.differences import Comparison, Staged
+from frogzmq.fleet.remote.launcher.incoming import Fetcher, Incoming, Target
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.losses import explain_loss, plan_delivery
+from frogzmq.fleet.remote.launcher.live import plan_live, replace_live
+from frogzmq.fleet.remote.launcher.losses import Plan, explain_loss, plan_delivery
 from frogzmq.fleet.remote.launcher.machines import Machine
-from frogzmq.fleet.remote.launcher.merging import (
-    Version,
-)
+from frogzmq.fleet.remote.launcher.merging import Digests, LocalFile, Merge, Version
 from frogzmq.fleet.remote.launcher.records import (
     DeliveryKind,
     DeliveryRecord,
     Fingerprint,
+    LaunchRecord,
     OutputSource,
     Records,
 )
-from frogzmq.fleet.remote.names import ATTEMPT_ID_CHARS, join_names, quote, quote_job
+from frogzmq.fleet.remote.names import ATTEMPT_ID_CHARS, is_chunk, join_names, quote, quote_job
 from frogzmq.fleet.remote.snapshots import Snapshot
 
 _DIGEST_CHARS = 64
@@ -47,47 +47,65 @@ class Offer(NamedTuple):
     machine: Machine
     snapshot: Snapshot
     synchronized: SyncPoint | None = None
+    unfinished: Collection[str] = ()  #: As in the ``FilesReply``.
 
 
 class Delivery:
-    """Brings the results of a job that has ended into ``directory``. ``report`` receives the messages.
+    """Brings the results of a job to ``path``. ``report`` receives the messages.
 
     Args:
-        is_requested: False if the user has not asked for this, and so cannot save the other versions in time.
+        is_live: Whether the job is still running.
+        is_file: Whether the results are a single file, which ``path`` names. Otherwise it is a directory.
 
     Attributes:
-        received: The machines whose files are now here, and whether none of them was skipped.
+        received: The machines whose final files are now here, and whether none of them was skipped.
     """
+
+    KIND: DeliveryKind = "output"
+    WHAT = "results"
+    OPTION = "--output"
 
     def __init__(
         self,
         job: Job,
-        directory: Path,
+        path: Path,
         records: Records,
         report: Callable[[str], None],
-        kind: DeliveryKind = "output",
         *,
-        is_requested: bool = True,
+        is_live: bool = False,
+        is_file: bool = False,
     ) -> None:
-        self._is_requested = is_requested
         self.received: dict[Machine, bool] = {}
         self._job = job
         self._attempt = job.id if job.is_attempt else ""
-        self._kind = kind
-        self._what = "results" if kind == "output" else "other files"
-        self._directory = Path(os.path.realpath(directory))
-        self._name = _display_name(directory)
+        self._is_live = is_live
+        self._is_file = is_file
+        self._path = Path(os.path.realpath(path))
+        self._directory = self._path.parent if is_file else self._path
+        self._name = display_name(path)
+        directory_name = display_name(self._directory) if is_file else self._name
+        self._aside = job_versions(directory_name, job.full_name)
         self._records = records
         self._report = report
-        launch = records.launch(job.job_id) if kind == "output" else None
+        launch = self._launch = self._read_launch()  # without it, shipped files look like results
         self._base = launch.shipped if launch else {}
-        self._launch = launch
-        self._is_base_known = launch is not None  # otherwise, shipped files look like results
-        self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._directory
+        if is_file and len(self._base) == 1:  # it may get another name
+            self._base = dict(zip([self._path.name], self._base.values(), strict=True))
+        self._was_shipped = launch is not None and Path(os.path.realpath(launch.directory)) == self._path
         shipped = self._base if self._was_shipped else {}
-        self._destination = Destination(self._directory, self._name, shipped, report)
+        self._destination = Destination(self._directory, directory_name, shipped, report)
         self._incomplete: set[str] = set()  # the outputs of which this system cannot store every file
         self._sync_points: dict[str, SyncPoint] = {}  # by output
+        self._unfinished: set[str] = set()
+
+    def _read_launch(self) -> LaunchRecord | None:
+        return self._records.launch(self._job.job_id)
+
+    def _record_key(self) -> Path:
+        return self._path
+
+    def _has_files(self, status: JobStatus) -> bool:
+        return status.results is not Results.NONE
 
     def run(self, store: Store, offers: Iterable[Offer], fetch: Fetcher, *, again: bool = False) -> bool:
         """Return whether all offers are now here. With ``again``, an earlier delivery is repeated.
@@ -96,18 +114,21 @@ class Delivery:
             ConfigError: The directory cannot be written.
         """
         outputs: dict[str, list[Machine]] = {}
-        for machine, snapshot, point in offers:
+        for machine, snapshot, point, unfinished in offers:
             outputs.setdefault("".join(snapshot), []).append(machine)
-            if point is not None:
+            self._unfinished.update([self._path.name] if self._is_file and unfinished else unfinished)
+            if point is not None and not self._is_live:
                 self._sync_points["".join(snapshot)] = point
-        problem = f"Cannot store the {self._what} in {self._name}"
+        problem = f"Cannot store the {self.WHAT} in {self._name}"
         with explain_os_errors(problem, self._directory, self._advice("DIR")):
             is_new = not self._directory.exists()
             self._directory.mkdir(parents=True, exist_ok=True)
             # The lock of the staging directory also serializes deliveries.
             with staging.staged(store.index, staging.directory_for(self._directory), lambda: None) as path:
                 path.mkdir()
-                incoming = Incoming(store, fetch, path, self._job.info.output.rpartition("/")[2])
+                name = self._path.name if self._is_file else self._job.info.output.rpartition("/")[2]
+                target = Target(self._directory, name or "output", self._is_file, self._destination.local)
+                incoming = Incoming(store, fetch, path, target)
                 is_complete = self._deliver(outputs, incoming, again)
             if is_new and (mode := incoming.directories.get("")):
                 with suppress(OSError):
@@ -115,40 +136,39 @@ class Delivery:
         return is_complete
 
     def _advice(self, directory: str) -> str:
-        option = "--output" if self._kind == "output" else "--other-files"
-        return (
-            f"To fetch them, run `frogzmq logs {quote_job(self._job.full_name)} {option} {quote(directory)}`."
-        )
+        job = quote_job(self._job.full_name)
+        return f"To fetch them, run `frogzmq logs {job} {self.OPTION} {quote(directory)}`."
 
     def _deliver(self, outputs: dict[str, list[Machine]], incoming: Incoming, again: bool) -> bool:
-        previous = self._records.delivery(self._directory, self._kind)
+        previous = self._records.delivery(self._record_key(), self.KIND)
         is_same_job = (previous.job, previous.attempt) == (self._job.full_name, self._attempt)
         if not is_same_job and previous.created_at > self._job.info.created_at:
             self._report(
-                f"{self._name} has the {self._what} of the newer job {previous.job}, so those of this job "
+                f"{self._name} has the {self.WHAT} of the newer job {previous.job}, so those of this job "
                 f"are not stored there. {self._advice('OTHER_DIRECTORY')}"
             )
             return not again and self._job.results is not Results.UNFETCHED
-        paths = [self._directory / path for path in previous.files]
-        is_gone = bool(paths) and not any(map(os.path.lexists, paths))
+        paths = (self._directory / path for path in previous.files)
+        is_gone = bool(previous.files) and not any(map(os.path.lexists, paths))
         earlier = previous if is_same_job else DeliveryRecord()
         is_known = (
             outputs.keys() <= set(earlier.digests) and self._missing(outputs, earlier) == earlier.missing
         )
         if is_same_job and is_known and not again and not is_gone:
-            self._report(f"The {self._what} were already stored in {self._name}.")
+            self._report(f"The {self.WHAT} were already stored in {self._name}.")
             self.received = {machine: True for machines in outputs.values() for machine in machines}
             return True
         sources = {key: self._source(machines) for key, machines in outputs.items()}
         # A machine that is absent now still takes part in the merge, or worse results could replace its own.
         present = {machine.key for machines in outputs.values() for machine in machines}
-        received_before = earlier.sources
+        received_before = {} if self._is_live else earlier.sources
         self._sync_points = {
             key: point for key, point in earlier.sync_points.items() if key not in outputs
         } | self._sync_points
         absent = {key: source for key, source in received_before.items() if source.key not in present}
         sources |= {key: source for key, source in absent.items() if source.is_finished or key not in outputs}
         wanted = {key: [Machine(source.key, source.name)] for key, source in absent.items()} | outputs
+        self._prepare(previous)
         versions = self._download(wanted, sources, incoming, received_before)
         if versions:
             record = DeliveryRecord(
@@ -159,19 +179,27 @@ class Delivery:
                 missing=self._missing({key: wanted[key] for key in versions}, earlier),
                 sync_points={key: point for key, point in self._sync_points.items() if key in versions},
                 snapshot=earlier.snapshot,
+                live=earlier.live,
             )
+            if self._is_live:  # the final files are merged without these
+                record.sources, record.missing, record.sync_points = earlier.sources, earlier.missing, {}
             self._merge(versions, incoming, previous, record)
-            for key in versions.keys() & outputs.keys():
+            for key in () if self._is_live else versions.keys() & outputs.keys():
                 self.received |= dict.fromkeys(outputs[key], key not in self._incomplete)
         return len(versions) == len(wanted)
 
+    def _prepare(self, previous: DeliveryRecord) -> None:
+        """Read the local files that need not be staged if the job has left them as they were."""
+        if previous.job != self._job.full_name or previous.attempt == self._attempt:
+            self._destination.read([], previous.files)
+
     def _missing(self, outputs: Mapping[str, list[Machine]], earlier: DeliveryRecord) -> list[str]:
         """Return the machines of a job with fixed ranks that may have further results."""
-        if self._kind != "output" or not self._job.has_fixed_ranks:
+        if not self._job.has_fixed_ranks:
             return []
         settled = [*self._job.declined, *(machine for machines in outputs.values() for machine in machines)]
         for machine, status in self._job.known.items():
-            if status.state.is_final and status.results is Results.NONE:
+            if status.state.is_final and not self._has_files(status):
                 settled.append(machine)
         expected = set(earlier.missing) if earlier.sources else self._job.workers
         return sorted(expected - {machine.peer for machine in settled})
@@ -187,16 +215,16 @@ class Delivery:
         for key in sorted(wanted, key=lambda key: not sources[key].is_finished):
             source = sources[key]
             try:
-                digests, skipped, times = incoming.add(_snapshot_of(key), wanted[key])
+                digests, skipped, times = incoming.add(snapshot_of(key), wanted[key])
                 synchronized: dict[str, str] = {}
                 if point := self._sync_points.get(key):
                     synchronized = incoming.add(Snapshot(point.content, point.attributes), wanted[key])[0]
             except FrogError as error:
-                problem = f"Cannot fetch the {self._what} of {source.name}: {error}"
+                problem = f"Cannot fetch the {self.WHAT} of {source.name}: {error}"
                 if any(earlier.key == source.key for earlier in received_before.values()):
                     self._report(
                         f"{problem} {self._name} has received them before, so the other machines' "
-                        f"{self._what} are not stored there. {self._advice('OTHER_DIRECTORY')}"
+                        f"{self.WHAT} are not stored there. {self._advice('OTHER_DIRECTORY')}"
                     )
                     return {}
                 self._report(f"{problem} {self._advice(self._name)}")
@@ -231,40 +259,86 @@ class Delivery:
             destination.move_out(
                 previous.files, f"{self._job.info.name}-{previous.attempt[:ATTEMPT_ID_CHARS]}"
             )
-        base = {path: file.digest for path, file in self._base.items()}
         local = destination.read(versions.values(), previous.files)
-        plan = plan_delivery(self._job, record, previous, versions, base, local, incoming.staged)
-        merge, current = plan.merge, plan.versions
+        base = {path: file.digest for path, file in self._base.items()}
+        plan = self._plan(versions, incoming, base, local, previous, record)
+        merge = plan.merge
         incoming.select(plan.contents)
-        comparison = Comparison(current, base, merge.differing, incoming.staged)
-        if self._was_shipped and plan.deletes:
+        comparison = Comparison(plan.versions, base, merge.differing, incoming.staged)
+        if self._was_shipped and plan.deletes and not self._is_file:
             shipped = destination.directories_before(self._job.info.created_at)
             merge.deleted_directories = [path for path in shipped if path not in incoming.directories]
-        is_output = self._kind == "output"
+        incoming.secure([*merge.writes, *merge.differing, *merge.conflicts, *merge.held_back])
         try:
-            empty = incoming.empty_directories if is_output else set()
             if previous.job != self._job.full_name:
                 destination.keep_displaced(merge, self._base, previous.job)
-            has_replaced = is_output and plan.keeps_replaced and destination.keep_replaced(merge, record.job)
-            changes = destination.apply(merge, incoming.staged, incoming.directories, empty)
-            is_compared = self._is_base_known and plan.is_comparable
+            has_replaced = plan.keeps_replaced and destination.keep_replaced(merge, record.job, record.live)
+            changes = destination.apply(
+                merge, incoming.staged, incoming.directories, incoming.empty_directories
+            )
+            is_compared = self._launch is not None and plan.is_comparable and not self._job.was_repeated
             agreement = comparison.describe_agreement() if is_compared else ""
-            stored = f"Stored the {self._what} in {self._name}: {changes}. {agreement}"
-            for message in (stored.rstrip(), *merge.notes):
-                self._report(message)
-            if is_output:
-                destination.delete_other_versions()
-            lasting_for = "" if is_output and plan.is_whole and self._is_requested else self._job.full_name
-            destination.set_aside(merge, incoming.staged, comparison, lasting_for)
-            if has_replaced or not plan.is_whole:
+            self._report(f"Stored the results in {self._name}: {changes}. {agreement}".rstrip())
+            destination.delete_other_versions()
+            routine = [choice for choice in merge.differing if comparison.is_routine(choice.path)]
+            merge.differing = [choice for choice in merge.differing if not comparison.is_routine(choice.path)]
+            destination.set_aside(routine, incoming.staged, "")
+            self._set_aside(merge, incoming.staged, comparison, "would replace local changes")
+            if has_replaced or not (plan.is_whole or self._is_live):
                 self._report(explain_loss(self._job, self._name, merge, record, has_replaced=has_replaced))
-            record.digests = [key for key in versions if key not in self._incomplete]
+            record.digests = self._complete(versions)
         finally:  # after an interruption, the files that were written must not count as the user's
             record.files = destination.delivered
-            if launch := self._launch:
-                has_old_files = any(file.digest == base.get(path) for path, file in record.files.items())
-                record.recipe = (launch.stale_recipe if has_old_files else {}) or launch.recipe
-            self._records.save_delivery(self._directory, record, self._kind)
+            self._records.save_delivery(self._path, record)
+
+    def _plan(
+        self,
+        versions: Mapping[str, Version],
+        incoming: Incoming,
+        base: Digests,
+        local: Mapping[str, LocalFile],
+        previous: DeliveryRecord,
+        record: DeliveryRecord,
+    ) -> Plan:
+        if self._is_live:
+            current = list(versions.values())
+            merge = plan_live(current, base, local, incoming.staged, self._unfinished, self._directory)
+            record.live = sorted({*record.live, *(choice.path for choice in merge.writes)})
+            return Plan(
+                merge,
+                current,
+                contents=[snapshot_of(key).content for key in versions],
+                deletes=False,
+                is_whole=False,
+                is_comparable=False,
+                keeps_replaced=False,
+            )
+        # Once every machine has sent its final files, the result is as if none had been fetched earlier.
+        is_final = not record.missing and not self._job.unended
+        live = {path: local[path] for path in record.live if is_final and path in self._destination.delivered}
+        others = {path: file for path, file in local.items() if path not in live} if live else local
+        plan = plan_delivery(self._job, record, previous, versions, base, others, incoming.staged)
+        replace_live(plan.merge, live, deletes=plan.deletes)
+        return plan
+
+    def _set_aside(self, merge: Merge, staged: Staged, comparison: Comparison, conflict: str) -> None:
+        """Keep the versions that were not stored in place, and say so. ``conflict`` is a predicate."""
+        for message in merge.notes:
+            self._report(message)
+        choices = [*merge.differing, *merge.conflicts, *merge.held_back]
+        self._destination.set_aside(choices, staged, self._job.full_name)
+        if merge.conflicts:
+            paths = join_names(sorted({_shown_path(choice.path) for choice in merge.conflicts}, key=len))
+            self._report(
+                f"warning: These files {conflict}, so they were not stored in place: {paths}. They are in "
+                f"{self._aside}."
+            )
+        for message in comparison.describe_differences(self._aside):
+            self._report(message)
+
+    def _complete(self, versions: Mapping[str, Version]) -> list[str]:
+        """Return the outputs that need not be fetched again."""
+        return [] if self._is_live else [key for key in versions if key not in self._incomplete]
 
     def _source(self, machines: list[Machine]) -> OutputSource:
         """Describe the best of the machines that have one and the same output."""
@@ -272,7 +346,7 @@ class Delivery:
         return max(sources, key=lambda source: (source.is_finished, source.progress, source.is_leader))
 
 
-def _snapshot_of(output: str) -> Snapshot:
+def snapshot_of(output: str) -> Snapshot:
     return Snapshot(output[:_DIGEST_CHARS], output[_DIGEST_CHARS:])
 
 
@@ -294,7 +368,11 @@ def _is_rewritten(shipped: Fingerprint, mtime_ns: int | None) -> bool:
     return mtime_ns is not None and not 0 <= shipped.mtime_ns - mtime_ns < COARSE_TICK_NS
 
 
-def _display_name(directory: Path) -> str:
+def _shown_path(path: str) -> str:
+    return f"{path.rpartition('/')[0]}/" if is_chunk(path) else path
+
+
+def display_name(directory: Path) -> str:
     with suppress(ValueError, OSError):
         if (cwd := Path.cwd()) != cwd.parent:
             return os.fspath(directory.relative_to(cwd))

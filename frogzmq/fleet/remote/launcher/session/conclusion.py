@@ -9,11 +9,11 @@ from typing import NamedTuple
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import JobState, Results
 from frogzmq.fleet.commands import EXIT_ERROR
-from frogzmq.fleet.remote.launcher.fetching import Fetch
+from frogzmq.fleet.remote.launcher.fetching import Fetch, is_running
 from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep, list_sweeps, require_same_protocol
-from frogzmq.fleet.remote.launcher.missing_files import explain_failure, suggest_sync_output
+from frogzmq.fleet.remote.launcher.missing_files import explain_failure, explain_missing_output
 from frogzmq.fleet.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.session import summary
@@ -29,15 +29,17 @@ class Destinations(NamedTuple):
 
 
 def check_destinations(job: Job | Sweep, destinations: Destinations, follow: bool) -> Destinations:
-    for option, path in zip(("--output", "--other-files"), destinations, strict=True):
-        if path is not None and path.exists() and not path.is_dir():
-            raise ConfigError(f"{option} {path}: This is not a directory.")
-    is_running = isinstance(job, Job) and job.is_active and job.state is not JobState.FINISHED
-    if any(destinations) and not follow and is_running:
-        raise ConfigError(f"Job {job.full_name} has not ended yet. Add -f to wait for its results.")
     results, others = (path.absolute() if path else None for path in destinations)
-    # Without an output directory, whatever the job wrote is what the user wants.
-    return Destinations(results, others) if job.info.output else Destinations(None, others or results)
+    if not job.info.output:  # then whatever the job wrote is what the user wants
+        results, others = None, others or results
+    if others is not None and others.exists() and not others.is_dir():
+        raise ConfigError(f"Cannot store the other files in {others}, because it is not a directory.")
+    is_waiting = isinstance(job, Job) and job.is_active and job.state in (JobState.QUEUED, JobState.PREPARING)
+    if any(destinations) and not follow and is_waiting:
+        raise ConfigError(
+            f"Job {job.full_name} is {job.label}, so it has no files yet. Add -f to wait for its results."
+        )
+    return Destinations(results, others)
 
 
 def follow(session: Session, destinations: Destinations) -> int:
@@ -49,8 +51,8 @@ def follow(session: Session, destinations: Destinations) -> int:
         if session.watch.is_sweep:  # the lines that have ended do not wait for the others
             conclusion.add([job for job in jobs if job.has_ended and session.supervisors[job.id].is_done])
         remaining = [job for job in jobs if job.info.keeper and not job.has_ended]
-        is_running = any(job.statuses for job in remaining)
-        session.explain("" if is_running else summary.explain_delay(remaining))
+        has_started = any(job.statuses for job in remaining)
+        session.explain("" if has_started else summary.explain_delay(remaining))
     return conclusion.finish(session.jobs)
 
 
@@ -136,6 +138,8 @@ class Conclusion:
                 say(f"To follow it again, run `frogzmq logs -f {name}`.")
         else:
             say(*summary.describe_state(job))
+        if not self._was_followed and any(self._destinations) and _is_live(job):
+            return self._fetch_live(job, f"Job {name}", self._destinations)
         is_wanted = results is not None or self._was_followed
         is_complete = self._fetch_results(job, results) if is_wanted else True
         if job.results is Results.UNFETCHED and not (is_wanted and job.statuses):
@@ -144,26 +148,44 @@ class Conclusion:
         elif is_complete and results is not None and not job.statuses:
             say(f"No reachable worker has results of job {job.full_name}.")
             is_complete = False
-        return Fetch(self._cluster, job, self._display).other_files(other_files) and is_complete
+        return self._fetch_other_files(job, other_files) and is_complete
 
     def _conclude_line(self, job: Job, number: int) -> bool:
         """Conclude a sweep's line. Advice is left to the sweep's summary, or is given only once."""
+        results, other_files = (_directory_for(path, number) if path else None for path in self._destinations)
         if not job.has_ended:
-            return True
+            is_wanted = not self._was_followed and any(self._destinations) and _is_live(job)
+            return not is_wanted or self._fetch_live(
+                job, f"Line {number}", Destinations(results, other_files)
+            )
         if job.last_seen or job.state is JobState.FAILED:
             self._display.say(
                 *summary.summarize(
                     f"Line {number}", job, outcome_of(job, silent=self._session.silent(job)).ending
                 )
             )
-        results, other_files = (_directory_for(path, number) if path else None for path in self._destinations)
         is_wanted = results is not None or (self._was_followed and job.info.launcher == self._me)
         is_complete = self._fetch_results(job, results) if is_wanted else True
-        has_other_files = any(status.other_files for status in job.statuses.values())
-        if has_other_files and (other_files or not self._has_listed_other_files):
-            self._has_listed_other_files = True
-            is_complete &= Fetch(self._cluster, job, self._display).other_files(other_files)
+        if any(status.other_files for status in job.statuses.values()):
+            is_complete &= self._fetch_other_files(job, other_files)
         return is_complete
+
+    def _fetch_other_files(self, job: Job, directory: Path | None) -> bool:
+        fetch = Fetch(self._cluster, job, self._display)
+        if directory is not None:
+            return fetch.other_files(directory)
+        if self._was_followed and self._destinations.results is None and job.info.launcher == self._me:
+            return fetch.return_other_files()
+        if not self._has_listed_other_files:  # once for a sweep
+            self._has_listed_other_files = fetch.list_other_files()
+        return True
+
+    def _fetch_live(self, job: Job, subject: str, destinations: Destinations) -> bool:
+        self._display.say(f"{subject} is still running, so these files are not final.")
+        fetch = Fetch(self._cluster, job, self._display, is_live=True)
+        results, other_files = destinations
+        is_stored = results is None or fetch.results(results)
+        return (other_files is None or fetch.other_files(other_files)) and is_stored
 
     def _fetch_results(self, job: Job, directory: Path | None) -> bool:
         """Return whether the results that are known to exist have been stored."""
@@ -198,10 +220,14 @@ class Conclusion:
             sources = [self._session.logs.source(job, machine) for machine in failed]
             output = "\n".join(map(self._display.recent_output, sources))
             texts = explain_failure(project, output)
-            if job.has_fixed_ranks:
-                texts += suggest_sync_output(project, job.info.output, output)
+            texts += explain_missing_output(project, job, output)
             for text in texts:
                 self._display.say(text)
+
+
+def _is_live(job: Job) -> bool:
+    """Return whether a job is running. One that has finished may still be stopping some members."""
+    return job.state is not JobState.FINISHED and any(map(is_running, job.statuses.values()))
 
 
 def _directory_for(pattern: Path, number: int) -> Path:
