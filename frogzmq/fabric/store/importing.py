@@ -21,6 +21,7 @@ from frogzmq.fabric.store.disk import BATCH_ROWS, MissingChunks, Store, check_la
 from frogzmq.fabric.store.listing import FileEntry
 from frogzmq.fabric.store.scanning import Scan, Scope, Source, scan, unreadable
 from frogzmq.fabric.store.spans import (
+    COARSE_TICK_NS,
     FINE_TICK_NS,
     FileState,
     Location,
@@ -187,7 +188,9 @@ def _write(
 def let_timestamps_settle(sources: Sequence[Source]) -> None:
     """Wait briefly after a very recent write, so that any further write changes the file's timestamps."""
     now_ns = time.time_ns()
-    wait_ns = max((source.state.unsettled_ns(now_ns) for source in sources), default=0)
+    since_ns = now_ns - COARSE_TICK_NS
+    recent = (state for _, state, _ in sources if state.mtime_ns > since_ns or state.ctime_ns > since_ns)
+    wait_ns = max((state.unsettled_ns(now_ns) for state in recent), default=0)
     time.sleep(min(wait_ns, FINE_TICK_NS) / 1e9)
 
 

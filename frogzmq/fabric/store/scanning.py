@@ -152,7 +152,9 @@ class _Scanner:
                 try:
                     if child.name.endswith(listing.STAGING_SUFFIX) or (excludes and excludes(path, child)):
                         continue
-                    if resolved := self._admit(path, ancestors, is_link=child.is_symlink()):
+                    if child.is_file(follow_symlinks=False):  # a shortcut, because there can be millions
+                        self._add(path, os.stat(child.path))  # on Windows, `child.stat()` has no inode
+                    elif resolved := self._admit(path, ancestors, is_link=child.is_symlink()):
                         self._walk(path, (*ancestors, resolved))
                 except OSError as error:
                     if isinstance(error, FileNotFoundError) and not too_long_path(error):
@@ -186,14 +188,20 @@ class _Scanner:
             self._warn(f"Skipped {absolute}: {_PRIVATE}.")
         elif is_directory and any(_contains(resolved, ancestor) for ancestor in ancestors):
             self._warn(f"Skipped {absolute}: it links to a directory that contains it.")
-        elif self._scope.tolerant and not os.access(absolute, os.R_OK):
-            self._scan.unusable[path] = "it cannot be read"
-        elif self._is_usable(path):
-            self._record(path, info)
+        elif self._add(path, info):
             if is_link:
                 self._scan.followed.append(path)
             return resolved if is_directory else None
         return None
+
+    def _add(self, path: str, info: os.stat_result) -> bool:
+        """Record a file or directory, and return whether it is usable."""
+        if self._scope.tolerant and not os.access(self._prefix + path, os.R_OK):
+            self._scan.unusable[path] = "it cannot be read"
+        elif self._is_usable(path):
+            self._record(path, info)
+            return True
+        return False
 
     def _is_private(self, resolved: str) -> bool:
         return any(_contains(directory, resolved) for directory in self._private_dirs)
