@@ -7,6 +7,7 @@ the CLI reference, so they are plain text without backticks.
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -268,6 +269,7 @@ def run(  # noqa: PLR0913  one parameter per option
     if on:
         if node_rank >= 0:
             raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
+        gc.set_threshold(100_000)  # the imports and the listings of files leave no cycles to collect
         from frogzmq.cli.jobs.launch import launch
         from frogzmq.fleet.remote.launcher.contents import CommandLine
         from frogzmq.fleet.remote.launcher.start.options import LaunchOptions

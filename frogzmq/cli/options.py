@@ -104,8 +104,8 @@ SweepFile = Annotated[
         "--sweep",
         metavar="FILE",
         help="With --on: queue one job for each line of arguments in this file. In the arguments, --output "
-        "and --env, {n} stands for the line's number. If --output has no {n}, that of line N comes back as "
-        "PATH/N.",
+        "and --env, {n} stands for the line's number. If --output has no {n}, each line's comes back "
+        "under its number, as runs/3 or model-3.pt.",
     ),
 ]
 New = Annotated[

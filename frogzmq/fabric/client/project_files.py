@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from frogzmq.base.platform.processes import own_written_files
+from frogzmq.base.platform.processes import written_files_of
 from frogzmq.base.text import list_some
 from frogzmq.fabric.client.recipes import file_digests
 from frogzmq.fabric.client.script import digest_words
@@ -99,10 +99,15 @@ class Digests:
         """Remember, also for later runs, that this one writes a file that could count."""
         if self._known.get(path) or path.endswith(CONFIGURATION_SUFFIXES):
             self._known[path] = []
-            if marker := _marker_of(path):
-                with suppress(OSError):
-                    marker.parent.mkdir(parents=True, exist_ok=True)
-                    marker.touch()
+            mark_written(path)
+
+
+def mark_written(path: str | Path) -> None:
+    """Keep a file that a run has written from counting as its code or data, from now on."""
+    if marker := _marker_of(os.path.realpath(path)):
+        with suppress(OSError):
+            marker.parent.mkdir(parents=True, exist_ok=True)
+            marker.touch()
 
 
 def _marker_of(path: str) -> Path | None:
@@ -156,7 +161,9 @@ class ProjectFiles:
             and (path in named or self._is_input(path, text, found))
         }
         self.recipe()  # reads the files now, before they can be edited
-        for path in own_written_files():  # such as a log, which the script has opened before its loop
+        for path in written_files_of(
+            os.getpid()
+        ):  # such as a log, which the script has opened before its loop
             self.digests.notice_write(path)
 
     def _is_input(self, path: Path, code: bytes, found: list[Path]) -> bool:

@@ -21,7 +21,7 @@ from frogzmq.fabric.store.scanning import inner_target
 from frogzmq.fleet.remote.gitignore import Rules, inherited_rules
 from frogzmq.fleet.remote.names import quote
 
-OTHER_VERSIONS = ".frogzmq-other-versions"  #: Inside the output directory. Each delivery replaces it.
+OTHER_VERSIONS = ".frogzmq-other-versions"  #: In an output directory, or in the working directory.
 _NEVER_SHIPPED = frozenset({".git", ".env", "__pycache__"})
 _ENVIRONMENT_MARKERS = frozenset({"pyvenv.cfg", "conda-meta"})
 

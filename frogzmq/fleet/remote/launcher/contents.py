@@ -56,7 +56,7 @@ class Output(NamedTuple):
 class SweepOutputs(NamedTuple):
     """The outputs of a sweep, which take the place of the command's."""
 
-    all: Sequence[str]  #: The names in all of its lines.
+    all: Sequence[str]  #: The names and the local paths of all its lines.
     shipped: Mapping[int, Output]  #: Those of the lines that are launched, by number.
 
 
@@ -104,6 +104,7 @@ class Contents:
     shares: list[SharedPath]
     models: list[SharedPath]
     output: str  # empty for a sweep
+    output_paths: Sequence[str]  # as in ``SweepOutputs.all``
     outputs: dict[int, ShippedOutput]  # by the line of a sweep; 0 for any other job
     env: dict[str, str]
     ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
@@ -184,6 +185,7 @@ def check_contents(
         shares=listed,
         models=[lister.model(model.name, model.root, model.files) for model in models],
         output=output,
+        output_paths=outputs.all,
         outputs=results,
         env=variables,
         ignored=preflight.describe_ignored(selection.ignored, shipped),

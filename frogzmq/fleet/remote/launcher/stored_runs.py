@@ -6,6 +6,7 @@ import math
 import re
 import sys
 from collections import defaultdict
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,12 +14,22 @@ from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client import recipes
 from frogzmq.fabric.client.launches import explain_refusal
-from frogzmq.fabric.client.project_files import CODE_SUFFIXES, EDITED_OR_WRITTEN, Digests, describe_edit
+from frogzmq.fabric.client.project_files import (
+    CODE_SUFFIXES,
+    CONFIGURATION_SUFFIXES,
+    DATA_SUFFIXES,
+    EDITED_OR_WRITTEN,
+    Digests,
+    describe_edit,
+    mark_written,
+)
 from frogzmq.fabric.store.checkpoints import CheckpointFiles
 from frogzmq.fabric.store.runs import SET_ASIDE_DIRECTORY, StoredRun, list_runs, without_copies
+from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import JobSpec
 from frogzmq.fabric.wire.runs import Refusal, RunChoice
 from frogzmq.fleet.remote.launcher.merging import checkpoint_directories
+from frogzmq.fleet.remote.launcher.records import ReturnedFile
 from frogzmq.integrations.programs.hooks import Hooks
 
 _OWN_CHOICE = re.compile(rb"resume\w*\W+(always|never|[Tt]rue)")  # in a script or its configuration
@@ -45,6 +56,24 @@ def is_unneeded(path: Path, command: str) -> bool:
     unfinished = [run for run in runs if not run.record.is_finished]
     own = [run for run in unfinished if _has_command(run, command) or not run.record.commands]
     return all(run.directory != path.parent for run in (*own, *latest))
+
+
+def mark_returned_files(
+    root: Path, returned: Mapping[str, ReturnedFile], names: Collection[str]
+) -> list[str]:
+    """Keep the files that the jobs with these ``names`` have returned from counting as a team's inputs.
+
+    A local run marks the files that it writes in the same way. Returns those that a worker must mark too.
+    """
+    paths = [
+        path
+        for path, file in returned.items()
+        if path.endswith((*CONFIGURATION_SUFFIXES, *DATA_SUFFIXES)) and len(path) <= limits.NAME_CHARS
+        if file.job.rpartition("-")[0] in names and (root / path).is_file()
+    ]
+    for path in paths:
+        mark_written(root / path)
+    return sorted(paths, key=lambda path: path.count("/"))[: limits.RECIPE_ENTRIES]
 
 
 def refuse_edited_run(root: Path, spec: JobSpec, output: str, paths: list[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
@@ -24,6 +25,12 @@ class Line(NamedTuple):
     arguments: list[str]
     output: str
     env: dict[str, str]
+
+
+def line_output(common: str, number: int | str) -> str:
+    """Return the local path of an output that all lines have in common: ``runs/3``, or ``model-3.pt``."""
+    stem, suffix = posixpath.splitext(common)
+    return f"{stem}-{number}{suffix}" if suffix[1:2].isalpha() else f"{common}/{number}"
 
 
 def expand(lines: Lines, common: Sequence[str], output: str, env: Mapping[str, str]) -> dict[int, Line]:

@@ -31,6 +31,7 @@ from frogzmq.fleet.remote.launcher.contents import (
 from frogzmq.fleet.remote.launcher.destination import job_versions
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.fetching import (
+    fetch_previous_other_files,
     fetch_previous_results,
     leave_deleted_results,
     warn_about_unfetched,
@@ -44,7 +45,7 @@ from frogzmq.fleet.remote.launcher.start.direct import DirectStart
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 from frogzmq.fleet.remote.launcher.start.queueing import QueuedStart, survey_for_queue
 from frogzmq.fleet.remote.launcher.start.sweep_plan import SweepPlan
-from frogzmq.fleet.remote.launcher.stored_runs import refuse_edited_run
+from frogzmq.fleet.remote.launcher.stored_runs import mark_returned_files, refuse_edited_run
 from frogzmq.fleet.remote.names import join_names
 from frogzmq.fleet.remote.sealing import seal_instruction
 from frogzmq.fleet.remote.worker.validation import check_spec
@@ -66,6 +67,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
     """Check, ship and start a job or a sweep, and return the command's exit code."""
     plan = None if options.sweep is None else SweepPlan(command, options)
     records = Records(state_dir(locate_runtime_dir(explicit=options.runtime)[0]))
+    root = Path.cwd().resolve()
     with Store.of_peer(options.runtime) as store, ExitStack() as stack:
 
         @cache
@@ -81,7 +83,6 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
                 return 0
             command = plan.command
         elif command.output is not None:  # the script may need the previous results to resume
-            root = Path.cwd().resolve()
             output = output_path(root, command.output)
             if awaited := records.awaited(root / output):
                 if records.was_deleted(awaited.id, awaited.job):
@@ -90,7 +91,8 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
                     fetch_previous_results(connect(), awaited, output, display)
                 awaited_id = awaited.id
 
-        here = LocalContext(Path.cwd(), environment(), store)
+        fetch_previous_other_files(records, connect, root, display)
+        here = LocalContext(root, environment(), store)
         contents = check_contents(command, here, display.say, plan.outputs if plan else None)
         draft = draft_spec(command, contents, options)
         specs = plan.specs(draft) if plan else [draft]
@@ -110,11 +112,8 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         _warn(draft, contents, options, display)
         shipment = add_contents(store, contents, stack, display.progress)
         specs = [shipment.add_to(spec) for spec in specs]
+        specs = _check_stored_runs(records, specs, contents, options)
         _check_sizes(cluster, specs)  # again, because the digests take space too
-        if options.is_queued or options.detach:  # otherwise the script's own, exact answer arrives soon
-            for spec in specs:
-                own = contents.output_of(spec)
-                refuse_edited_run(contents.root, spec, own.local, own.paths())
         for spec in specs:
             _record_output(records, spec, contents, display)
         specs = _complete(cluster, store, specs, contents, start)
@@ -191,6 +190,21 @@ def _check_sync_output(spec: JobSpec, contents: Contents, has_team: bool) -> Non
         )
 
 
+def _check_stored_runs(
+    records: Records, specs: list[JobSpec], contents: Contents, options: LaunchOptions
+) -> list[JobSpec]:
+    """Refuse to continue an edited run, and return the jobs with the files that do not count as edits."""
+    if options.has_team(contents) or specs[0].elastic:
+        names = {spec.name for spec in specs}
+        written = mark_returned_files(contents.root, records.returned(contents.root), names)
+        specs = [spec.model_copy(update={"written_files": written}) for spec in specs]
+    if options.is_queued or options.detach:  # otherwise the script's own, exact answer arrives soon
+        for spec in specs:
+            output = contents.output_of(spec)
+            refuse_edited_run(contents.root, spec, output.local, output.paths())
+    return specs
+
+
 def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
     for spec in specs:
         try:
@@ -247,8 +261,7 @@ def _complete(
 def _record_launch(records: Records, spec: JobSpec, contents: Contents, expected: Iterable[Machine]) -> None:
     """Remember where a job or a sweep came from, and that the ``expected`` machines will have results."""
     apart = [share.name for share in contents.shares]
-    if contents.output:
-        apart.append(contents.output)
+    apart += contents.output_paths
     project = ProjectRecord(root=str(contents.root), search_path=contents.search_path, shipped_apart=apart)
     project.sync_output = spec.sync_output
     records.save_project((spec.sweep or spec).id, project)

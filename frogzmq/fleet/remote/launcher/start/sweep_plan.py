@@ -77,12 +77,7 @@ class SweepPlan:
         """Return where a line's results are on this machine. No two lines have the same path."""
         if not self._is_output_common:
             return output
-        if (self._root / output).is_file():
-            raise ConfigError(
-                f"--output {output}: Each line's results come back as {output}/N, where N is its number, but "
-                f"{output} is a file. Move it away, or put {sweeps.NUMBER} into the name."
-            )
-        return output_path(self._root, f"{output}/{number}")
+        return output_path(self._root, sweeps.line_output(output, number))
 
     @property
     def outputs(self) -> SweepOutputs:
@@ -91,7 +86,7 @@ class SweepPlan:
             for number, line in self.lines.items()
             if line.output
         }
-        return SweepOutputs(self._all_outputs, shipped)
+        return SweepOutputs(list(dict.fromkeys([*self._all_outputs, *self._local_outputs.values()])), shipped)
 
     @property
     def command(self) -> CommandLine:
@@ -125,7 +120,7 @@ class SweepPlan:
             if job.has_ended and not job.known:  # it has never run
                 continue
             output, line = job.info.output, job.info.sweep.line if job.info.sweep else 0
-            for local in wanted.keys() & {output, f"{output}/{line}"}:
+            for local in wanted.keys() & {output, sweeps.line_output(output, line)}:
                 if (launch := records.launch(job.job_id)) and Path(launch.directory) == self._root / local:
                     found[wanted.pop(local)] = job
         return found
@@ -192,7 +187,8 @@ class SweepPlan:
         if not line.output:
             display.say("The sweep has no --output, so a line that runs again starts without its results.")
         elif self._is_output_common:
-            display.say(f"Each line has its own {line.output}. That of line N comes back as {line.output}/N.")
+            local = sweeps.line_output(line.output, "N")
+            display.say(f"Each line has its own {line.output}. That of line N comes back as {local}.")
         elif not any(sweeps.NUMBER in word or line.output in word for word in patterns):
             display.say(
                 f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
@@ -217,7 +213,7 @@ class SweepPlan:
 def _fetch_first(cluster: Cluster, job: Job, local: str, display: Display, *, is_wanted: bool) -> None:
     if is_wanted and job.statuses:
         display.say(f"Fetching the results of job {job.full_name} into {local} first.")
-        Fetch(cluster, job, display, is_requested=False).results(None)
+        Fetch(cluster, job, display).results(None)
     else:
         display.say(
             f"The results of job {job.full_name} remain on its workers. To fetch them, run `frogzmq logs "
