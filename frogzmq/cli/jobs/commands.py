@@ -74,9 +74,9 @@ def logs(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Store the job's results in this directory. Without -f, a running job's current files are "
-            "fetched. Default: with -f on the machine that launched the job, the path that was given to "
-            "'frogzmq run --output'. For a sweep, {n} stands for each line's number.",
+            help="Store the job's results in this directory, or as this file if its output is one. Without "
+            "-f, a running job's current files are fetched. Default: with -f on the machine that launched "
+            "the job, the path of 'frogzmq run --output'. For a sweep, {n} stands for each line's number.",
         ),
     ] = None,
     runtime: RuntimeDir = None,

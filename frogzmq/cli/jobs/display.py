@@ -145,7 +145,8 @@ class JobDisplay:
         if lines is None:
             yield
             return
-        self._tail = tail = deque(maxlen=min(lines, sys.maxsize))
+        tail: deque[Row] = deque(maxlen=min(lines, sys.maxsize))
+        self._tail = tail
         try:
             yield
         finally:

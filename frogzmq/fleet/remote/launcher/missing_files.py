@@ -69,10 +69,6 @@ def explain_missing_output(project: ProjectRecord, job: Job, output: str) -> lis
     ]
 
 
-def suggest_sync_output(project: ProjectRecord, directory: str, output: str) -> list[str]:
-    return []
-
-
 def _advise_creating(directory: str) -> str:
     return (
         f"The directory {directory} did not exist. If the script saves files there, create it first on every "
