@@ -189,7 +189,7 @@ class VirtualWorker(Launcher):
     def start(self) -> None:
         self.lock = Lock(self)
         resources = Resources(self.directory, self.state, self.env)
-        resources.store = resources.checkouts._store = self.store  # opening its index is slow
+        resources.store = resources.checkouts._store = resources.homes._store = self.store  # it opens slowly
         resources.devices = lambda: self.devices
         context = job.JobContext(
             resources,
@@ -381,7 +381,7 @@ class World(ExitStack):
         destination = self.directory / "fetched"
         remove_tree(destination)
         with FaultyDisk().active():
-            checkout.extract(machine.store, reply.content, destination)
+            checkout.checkout(machine.store, reply.content, destination, keep_chunks=True)
         Tree.read(machine.store, Snapshot(reply.content, reply.attributes)).apply(destination)
         return read_tree(destination)
 

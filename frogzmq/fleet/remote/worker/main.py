@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import frogzmq
-from frogzmq.base.platform import signals
+from frogzmq.base.platform import processes, signals
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.config import state_dir
@@ -85,6 +85,7 @@ class WorkerProcess:
 
     def run(self) -> None:
         """Return after SIGTERM or Ctrl-C, once the job's processes have exited."""
+        processes.raise_open_file_limit()  # a keeper holds content for each line of a sweep
         for signum in _EXIT_SIGNALS:
             if signal.getsignal(signum) != signal.SIG_IGN:
                 signal.signal(signum, self._on_signal)

@@ -63,6 +63,8 @@ def check_spec(spec: JobSpec) -> None:
 def _check_directories(spec: JobSpec) -> None:
     if spec.output:
         _check_path("output directory", spec.output)
+    if spec.shipped_output and (not spec.output or spec.shipped_output.name != spec.output):
+        raise ConfigError("The job's shipped output does not belong to its output directory.")
     for share in spec.shares:
         _check_path("shared path", share.name)
     for model in spec.models:

@@ -18,6 +18,7 @@ from support.running.waiting import wait_until
 from support.storage.stores import read_tree, write_tree
 from support.workers.real_workers import Cluster
 
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.daemon.ranks import calls
 from frogzmq.fabric.wire.launch import Done, JobState, QueueRequest
 from frogzmq.fabric.wire.messages import PROTOCOL
@@ -128,7 +129,7 @@ def test_jobs_keep_their_build_when_pip_installs_another_protocol(tmp_path, pip_
         a.frogzmq("peer", "--stop")  # the worker has to start one with its own protocol
         try:
             wait_until(lambda: "connected to the peer again" in a.worker_text(), a.worker_text)
-            (a.job_dir(job) / "work" / "go").touch()
+            (job_files_dir(a.job_dir(job)) / "go").touch()
             a.frogzmq("worker", "resume")
             a.wait_for(a, job, JobState.FINISHED)
             assert f"protocol {PROTOCOL}" in a.log(a, job)

@@ -11,6 +11,7 @@ from support.running.waiting import wait_until
 from support.workers.real_workers import Cluster
 
 from frogzmq.base.platform import PORTABLE, processes
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.wire.launch import JobState
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(PORTABLE, reason="Only Linux has subreapers.")]
@@ -50,10 +51,10 @@ def test_only_a_peer_outlives_its_job(tmp_path, end):
         try:
             wait_until(lambda: not psutil.pid_exists(pids["brief"]), "the orphan to be reaped")
             if end == "exit":
-                (a.job_dir(job) / "work/0").touch()
+                (job_files_dir(a.job_dir(job)) / "0").touch()
                 a.wait_for(a, job, JobState.FINISHED)
             elif end == "failure":
-                (a.job_dir(job) / "work/3").touch()
+                (job_files_dir(a.job_dir(job)) / "3").touch()
                 assert a.wait_for(a, job, JobState.FAILED).exit_code == 3
             elif end == "killed launcher":
                 os.kill(pids["launcher"], signal.SIGKILL)

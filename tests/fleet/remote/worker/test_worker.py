@@ -11,6 +11,7 @@ from support.workers.real_workers import Cluster
 
 from frogzmq.base.platform import processes
 from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.fabric.store.checkout import checkout
 from frogzmq.fabric.store.disk import Store
@@ -66,7 +67,7 @@ def wait_until_gone(pids):
 
 
 def finish(worker, job):
-    (worker.job_dir(job) / "work" / "done").touch()
+    (job_files_dir(worker.job_dir(job)) / "done").touch()
 
 
 def read_output(worker, status, name):

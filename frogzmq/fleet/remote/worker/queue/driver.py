@@ -27,7 +27,7 @@ from frogzmq.fabric.wire.launch import (
 )
 from frogzmq.fleet.remote.worker.job import JobContext
 from frogzmq.fleet.remote.worker.queue.batches import Batch, parse_batch
-from frogzmq.fleet.remote.worker.queue.entries import Content, Entry
+from frogzmq.fleet.remote.worker.queue.entries import Entry
 from frogzmq.fleet.remote.worker.queue.forwarding import ForwardedStops
 from frogzmq.fleet.remote.worker.queue.keeper import Keeper
 from frogzmq.fleet.remote.worker.queue.queued_files import QueuedFiles
@@ -88,7 +88,7 @@ class JobQueue:
     @property
     def digests(self) -> set[str]:
         """The content that workers may still fetch from here."""
-        return {digest for entry in self._needing_files() for digest in entry.needs.content}
+        return {digest for entry in self._needing_files() for digest in entry.content}
 
     def _needing_files(self) -> list[Entry]:
         return [entry for entry in self.entries.values() if entry.can_be_assigned or entry.is_being_delivered]
@@ -145,9 +145,9 @@ class JobQueue:
             self._delete(dropped)
         return not self._problem
 
-    def _fail(self, content: Content, error: str) -> None:
+    def _fail(self, digest: str, error: str) -> None:
         reason = limits.clip(f"Its keeper cannot store its files. {error}")
-        self.end_waiting(JobState.FAILED, lambda entry: reason if entry.needs.content == content else "")
+        self.end_waiting(JobState.FAILED, lambda entry: reason if digest in entry.content else "")
 
     def on_recorded(self, job_ids: Collection[str]) -> None:
         """Let go of jobs whose launcher has their outcomes. They get no further attempts."""
@@ -198,8 +198,8 @@ class JobQueue:
             entry = self.entries[job_id]
             is_waiting = entry.is_waiting(reasons.losses)
             record = entry.best_assignment(reasons.losses)
-            has_files = not entry.can_be_assigned or entry.needs.content in self._files
-            done, total = (0, 0) if has_files else self._files.progress(entry.needs.content)
+            has_files = not entry.can_be_assigned or entry.content in self._files
+            done, total = (0, 0) if has_files else self._files.progress(entry.content)
             detail = reasons.detail(entry) if has_files else "Its keeper is downloading the files."
             return entry.spec.status(
                 entry.needs.launcher,
@@ -259,5 +259,5 @@ class JobQueue:
         self.can_write = True
 
     def _update_files(self) -> None:
-        wanted = {entry.needs.content: entry.needs for entry in self._needing_files()}
+        wanted = {digest: entry.needs for entry in self._needing_files() for digest in entry.content}
         self._files.keep(wanted, self._keeper.me)

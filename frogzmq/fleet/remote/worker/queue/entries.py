@@ -35,7 +35,7 @@ class Needs(NamedTuple):
     machines: int
     gpus: int
     gpu_memory_bytes: int | None
-    content: Content
+    common_content: Content  # all but its shipped output
     failed_on: tuple[PeerId, ...]  # once for each failure
     interrupted_on: frozenset[PeerId]  # in its latest attempt
 
@@ -108,6 +108,10 @@ class Entry(BaseModel):
 
     # ---------------------------------------------------------------------------------------- facts
     @cached_property
+    def content(self) -> Content:
+        return tuple(self.spec.digests)
+
+    @cached_property
     def needs(self) -> Needs:
         spec, records = self.spec, self.progress.assignments
         failed_on = []
@@ -122,7 +126,7 @@ class Entry(BaseModel):
             spec.min_nodes,
             spec.gpus,
             spec.gpu_memory_bytes,
-            tuple(spec.digests),
+            tuple(spec.model_copy(update={"shipped_output": None}).digests),
             tuple(failed_on),
             frozenset(interrupted_on),
         )

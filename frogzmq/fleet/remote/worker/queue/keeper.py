@@ -99,7 +99,7 @@ class Keeper:
         ranked = {}
         for (needs, has_lost_results), entry in self._oldest_of_each_kind(now).items():
             choice = self.roster.choose(needs, now)
-            if peer in choice.workers and needs.content in self._downloaded and self.is_in_charge(needs, now):
+            if peer in choice.workers and entry.content in self._downloaded and self.is_in_charge(needs, now):
                 offer = QueueOffer(
                     id=entry.spec.id,
                     queued_at=entry.queued_at,
