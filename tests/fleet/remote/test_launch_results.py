@@ -1,108 +1,19 @@
 """Merging the machines' output directories into the local one, and the launcher's pins."""
 
-import itertools
 import json
 import os
 import shutil
 import stat
-from pathlib import Path
 
 import pytest
 import torch
-from support.workers.launches import A, B, C, status
+from support.workers.deliveries import ASIDE, Laptop, checkpoint, dated, link, read, write
+from support.workers.launches import A, B, C
 
 from frogzmq.base.platform import files as platform_files
-from frogzmq.errors import PeerUnreachable
-from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.importing import add_path
-from frogzmq.fabric.store.scanning import Scope, scan
-from frogzmq.fabric.wire.launch import Attempt, JobState, Results
-from frogzmq.fleet.remote.launcher import records
-from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.results import Delivery, Offer
+from frogzmq.fleet.remote.launcher import incoming, records
 from frogzmq.fleet.remote.project import OTHER_VERSIONS
-from frogzmq.fleet.remote.snapshots import add_snapshot
-
-ASIDE = f"{OTHER_VERSIONS}/job=train.py-111111"  # of the first job
-
-
-def write(root: Path, files: dict[str, str]) -> None:
-    root.mkdir(exist_ok=True)
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        if callable(text):
-            text(root / name)
-        else:
-            (root / name).write_text(text, encoding="utf-8")
-
-
-def link(target):
-    return lambda path: path.symlink_to(target)
-
-
-def dated(text, mtime, mode=0o644):
-    def create(path):
-        path.mkdir(exist_ok=True) if text is None else path.write_text(text)
-        path.chmod(mode)
-        os.utime(path, (mtime, mtime))
-
-    return create
-
-
-def read(root: Path) -> dict[str, str]:
-    paths = (path for path in root.rglob("*") if path.is_file() and path.name != ".gitignore")
-    return {path.relative_to(root).as_posix(): path.read_text("utf-8") for path in paths}
-
-
-def checkpoint(*steps: int) -> dict[str, str]:
-    files = {f"ckpt/step-{step:012}.json": str(step) for step in steps}
-    return files | {f"ckpt/chunks/{step:064}": str(step) for step in steps}
-
-
-class Laptop:
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.out = root / "out"
-        self.store = Store(root / "store", 1 << 30)
-        self.records = records.Records(root)
-        self.numbers = itertools.count(1)
-        self.snapshots = {}
-        self.offline = []
-        self.messages = []
-
-    def launch(self) -> int:
-        number = next(self.numbers)
-        shipped = (path for path in self.out.rglob("*") if path.is_symlink() or path.is_file())
-        names = [path.relative_to(self.out).as_posix() for path in shipped]
-        self.records.save_launch(
-            str(number) * 32, self.root, "out", [n for n in names if OTHER_VERSIONS not in n]
-        )
-        return number
-
-    def deliver(self, number, finished, stopped=None, directory=None, attempt=0, **options):
-        statuses, offers = {}, []
-        for machine, files in (finished | (stopped or {})).items():
-            write(self.root / "work", files)
-            found = scan(Scope(os.path.realpath(self.root / "work"), keeps_links=True), (), print)
-            key = str(files)  # a worker's files keep their times between fetches
-            self.snapshots[key] = self.snapshots.get(key) or add_snapshot(self.store, found, "", copy=True)
-            offers.append(Offer(machine, self.snapshots[key]))
-            shutil.rmtree(self.root / "work")
-            state = JobState.FINISHED if machine in finished else JobState.STOPPED
-            fields = {"id": str(number) * 32, "created_at": float(number), "output": "out"}
-            if attempt:
-                fields["attempt"] = Attempt(job=fields["id"], number=attempt, keeper=A.peer)
-                fields["id"] = fields["attempt"].id
-            statuses[machine] = status(state, results=Results.UNFETCHED, **fields)
-        self.delivery = Delivery(
-            Job(statuses), directory or self.out, self.records, self.messages.append, **options
-        )
-        return self.delivery.run(self.store, offers, self.fetch, again=directory is not None)
-
-    def fetch(self, digest, sources, use):
-        if sources == self.offline:
-            raise PeerUnreachable("It is offline.")
-        use()
 
 
 @pytest.fixture
@@ -458,3 +369,67 @@ def test_results_that_are_too_deep_for_windows_stay_on_the_worker(laptop):
     assert "LongPathsEnabled" in laptop.messages[-1]
     assert not laptop.delivery.received
     assert laptop.deliver(job, results, directory=laptop.out / ("d" * 80))
+
+
+def test_results_that_are_here_already_are_not_written_again(laptop, monkeypatch):
+    files = {"a/same": dated("same", 100), "same-time": dated("old", 100)}
+    laptop.deliver(laptop.launch(), {A: files})
+    created = []
+    write_files = incoming._write
+    monkeypatch.setattr(incoming, "_write", lambda *args: created.extend(args[2]) or write_files(*args))
+    laptop.deliver(laptop.launch(), {A: files | {"same-time": dated("new", 100)}})
+    assert [entry.path for entry, _ in created] == ["a", "same-time"]
+    assert read(laptop.out) == {"a/same": "same", "same-time": "new"}
+
+
+def test_a_version_that_is_only_here_can_be_set_aside(laptop):
+    job, early = laptop.launch(), {"model": dated("early", 100)}
+    laptop.deliver(job, {}, {B: early})
+    laptop.deliver(job, {A: {"model": "final"}}, {B: early})
+    assert read(laptop.out) == {"model": "final", f"{ASIDE}/b/model": "early"}
+
+
+def test_the_output_may_be_a_file(laptop):
+    laptop.out = laptop.root / "model.pt"
+    (laptop.root / "empty").mkdir()
+    os.utime(laptop.root / "empty", (0, 0))
+    for text in ("first", "second"):
+        assert laptop.deliver(laptop.launch(), {A: text}, is_file=True)
+        assert read(laptop.root) == {"model.pt": text}
+    assert (laptop.root / "empty").is_dir()
+    job = laptop.launch()
+    laptop.out.write_text("mine")
+    assert not laptop.records.was_deleted(str(job) * 32, "")
+    laptop.deliver(job, {A: "third"}, is_file=True)
+    laptop.deliver(job, {A: "third"}, directory=laptop.root / "new" / "copy.pt", is_file=True)
+    aside = f"{OTHER_VERSIONS}/job=train.py-333333/a/model.pt"
+    assert read(laptop.root) == {"model.pt": "mine", "new/copy.pt": "third", aside: "third"}
+
+
+def test_an_output_file_opens_no_other_path_to_the_worker(laptop):
+    laptop.out = laptop.root / "model.pt"
+    assert not laptop.deliver(laptop.launch(), {A: {"sitecustomize.py": ""}}, is_file=True)
+    assert read(laptop.root) == {}
+
+
+def test_a_running_jobs_files_are_updated_and_the_final_ones_replace_them(laptop):
+    shipped = {"config": dated("old", 100), "gone": dated("old", 100)}
+    write(laptop.out, shipped)
+    job = laptop.launch()
+    laptop.deliver(job, {A: {"config": "changed", "log": "1", "step-1/model": "1"}}, unfinished=[])
+    laptop.deliver(job, {A: {"config": "changed", "log": "12", "step-2/model": "2"}}, unfinished=["log"])
+    assert "partial, because the job is writing them: log." in laptop.messages[-1]
+    assert not laptop.delivery.received
+    steps = {"step-1/model": "1", "step-2/model": "2"}
+    assert read(laptop.out) == {"config": "changed", "gone": "old", "log": "12"} | steps
+    laptop.deliver(job, {A: {"config": shipped["config"], "log": "123", "step-2/model": "2"}})
+    assert read(laptop.out) == {"config": "old", "log": "123", "step-2/model": "2"}
+    assert laptop.delivery.received == {A: True}
+
+
+def test_a_partial_checkpoint_does_not_replace_a_whole_one(laptop):
+    write(laptop.out, {"last/model": "step 1", "last/optimizer": "step 1", "best": "step 1"})
+    files = {"last/model": "step 2", "last/optimizer": "st", "best": "step 2"}
+    laptop.deliver(laptop.launch(), {A: files}, unfinished=["last/optimizer"])
+    assert read(laptop.out) == {"last/model": "step 1", "last/optimizer": "step 1", "best": "step 2"}
+    assert "last/model, last/optimizer were therefore not replaced" in laptop.messages[-1]
