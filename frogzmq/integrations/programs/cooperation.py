@@ -27,15 +27,16 @@ def watch(job_dir: str) -> None:
         if stock := getattr(owner, name, None):  # some builds of torch have no RPC
             setattr(owner, name, _preceded(stock, note))
 
-    def patch_groups(c10d: Any) -> None:
-        note_calls(c10d, "init_process_group")
-        for store in (c10d.torch.distributed.TCPStore, c10d.torch.distributed.FileStore):
-            note_calls(store, "__init__")
+    def patch_stores(distributed: Any) -> None:
+        if distributed.is_available():
+            note_calls(distributed.TCPStore, "__init__")
+            note_calls(distributed.FileStore, "__init__")
 
     patch_after_import(
         {
             "frogzmq.team.team": note,
-            "torch.distributed.distributed_c10d": patch_groups,
+            "torch.distributed": patch_stores,
+            "torch.distributed.distributed_c10d": partial(note_calls, name="init_process_group"),
             "torch.distributed.rpc": partial(note_calls, name="init_rpc"),
         }
     )
