@@ -49,6 +49,7 @@ def test_every_worker_must_have_finished_alone(other):
     assert not closing_warnings(Job(statuses))
 
 
+@pytest.mark.integration
 def test_groups_stores_and_teams_are_noticed(tmp_path):
     assert not ran_alone(tmp_path)  # nothing has watched its processes
     mark = tmp_path / ALONE_FILE
