@@ -155,7 +155,7 @@ def test_a_launch_warns_if_the_previous_results_cannot_be_fetched(cluster, gate)
     assert Path("later/count").read_text("utf-8") == "1"
 
 
-def test_other_files_are_listed_and_names_are_harmless(cluster):
+def test_other_files_come_back_and_names_are_harmless(cluster):
     laptop = cluster.machines[0]
     script = r"""
 import os
@@ -168,8 +168,7 @@ for path in ("runs/1/model.pt", "red\x1b[31m", "out/good", "out/back\\slash\x1b[
     text = run(laptop, "run", *options, "train.py")
     name, job = next(iter(jobs(laptop).items()))
     assert "only out is brought back" in text
-    assert "runs/ (1 file, 7 B)" in text
-    assert f"frogzmq logs '{name}' --other-files DIR" in text
+    assert Path("runs/1/model.pt").read_text("utf-8") == "weights"
     assert "cannot be sent" in text
     assert "\x1b" not in text
     assert (os.listdir("out"), job["results"]) == (["good"], "partly fetched")

@@ -382,6 +382,21 @@ def test_results_that_are_here_already_are_not_written_again(laptop, monkeypatch
     assert read(laptop.out) == {"a/same": "same", "same-time": "new"}
 
 
+def test_an_untouched_output_is_not_even_downloaded(laptop):
+    files = {"model": dated("old", 100)}
+    snapshot = "".join(laptop.snapshot(files))
+    laptop.offline = [A]
+    for number in (1, 2):
+        write(laptop.out, files)
+        laptop.records.save_launch(str(number) * 32, laptop.root, "out", files, snapshot)
+    assert laptop.deliver(1, {A: files})
+    assert laptop.delivery.received == {A: True}
+    (laptop.out / "model").unlink()
+    laptop.offline = []
+    laptop.deliver(2, {A: files})
+    assert read(laptop.out) == {"model": "old"}
+
+
 def test_a_version_that_is_only_here_can_be_set_aside(laptop):
     job, early = laptop.launch(), {"model": dated("early", 100)}
     laptop.deliver(job, {}, {B: early})
@@ -429,7 +444,8 @@ def test_a_running_jobs_files_are_updated_and_the_final_ones_replace_them(laptop
 
 def test_a_partial_checkpoint_does_not_replace_a_whole_one(laptop):
     write(laptop.out, {"last/model": "step 1", "last/optimizer": "step 1", "best": "step 1"})
-    files = {"last/model": "step 2", "last/optimizer": "st", "best": "step 2"}
-    laptop.deliver(laptop.launch(), {A: files}, unfinished=["last/optimizer"])
-    assert read(laptop.out) == {"last/model": "step 1", "last/optimizer": "step 1", "best": "step 2"}
+    updated = {"best": "step 2", "train.log": "st"}
+    files = {"last/model": "step 2", "last/optimizer": "st"} | updated
+    laptop.deliver(laptop.launch(), {A: files}, unfinished=["last/optimizer", "train.log"])
+    assert read(laptop.out) == {"last/model": "step 1", "last/optimizer": "step 1"} | updated
     assert "last/model, last/optimizer were therefore not replaced" in laptop.messages[-1]

@@ -30,6 +30,7 @@ from uv import find_uv_bin
 
 from frogzmq.cli.main import app
 from frogzmq.fleet.remote.dependencies.installer import interpreter
+from frogzmq.fleet.remote.project import OTHER_VERSIONS
 
 pytestmark = pytest.mark.integration
 
@@ -213,12 +214,14 @@ class User:
     def run_remotely(self) -> Outcome:
         before = self.other_files()
         text = self.launch(self.project.options, self.project.says)
-        others = {}
-        if job := re.search(r"frogzmq logs (\S+) --other-files", text):
-            self.frogzmq("logs", job[1], "--other-files", os.fspath(self.directory / job[1]))
-            others = read_tree(self.directory / job[1])
-        assert self.other_files() == before
-        return self.outcome(text, {name: each for name, each in others.items() if each.content is not None})
+        written = {name: entry for name, entry in self.other_files().items() if before.get(name) != entry}
+        # What a job may not store in the project is compared as if it were in its place.
+        aside = re.compile(rf"{OTHER_VERSIONS}/(job=[^/]*/a/|\.gitignore)")
+        others = {aside.sub("", name): entry for name, entry in written.items()}
+        others.pop("", None)
+        outcome = self.outcome(text, others)
+        self.restore(keep_output=True)
+        return outcome
 
     def repeat(self, run) -> list[Outcome]:
         self.restore(keep_output=False)

@@ -104,18 +104,15 @@ class Fetch:
         job, records = self._job, self._cluster.records
         root = self._root()
         sizes = [status.other_bytes for status in job.statuses.values() if status.other_files]
-        is_stored = True
-        if root is None or not sizes or max(sizes) > MAX_OTHER_BYTES:
-            self.list_other_files()
-        else:
-            try:
-                is_stored = self.other_files(root, is_requested=False)
-            except (
-                ConfigError
-            ) as error:  # such as a read-only directory, which must not end a sweep's command
-                self._display.say(str(error))
-                is_stored = False
-        if root is not None and is_stored and job.has_ended and not job.unended:
+        if root is None or max(sizes, default=0) > MAX_OTHER_BYTES:
+            self.list_other_files()  # the next launch lists them once more, because it starts without them
+            return True
+        try:
+            is_stored = not sizes or self.other_files(root, is_requested=False)
+        except ConfigError as error:  # such as a read-only directory, which must not end a sweep's command
+            self._display.say(str(error))
+            return False
+        if is_stored and job.has_ended and not job.unended:
             records.settle_other_files(root, [job.job_id])
         return is_stored
 

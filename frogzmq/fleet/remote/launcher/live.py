@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from posixpath import dirname, splitext
 
 from blake3 import blake3
 
 from frogzmq.fleet.remote.launcher.checkpoint_formats import find_incomplete
-from frogzmq.fleet.remote.launcher.differences import Staged
-from frogzmq.fleet.remote.launcher.merging import Choice, Digests, LocalFile, Merge, Version, plan_merge
-from frogzmq.fleet.remote.launcher.paths import is_within
+from frogzmq.fleet.remote.launcher.differences import WEIGHT_SUFFIXES, Staged
+from frogzmq.fleet.remote.launcher.merging import Digests, LocalFile, Merge, Version, plan_merge
 from frogzmq.fleet.remote.launcher.records import LINK_PREFIX, READ_BYTES
 from frogzmq.fleet.remote.names import join_names
+
+_STATE_SUFFIXES = {*WEIGHT_SUFFIXES, ".distcp", ".pkl", ".npz", ""}
 
 
 def plan_live(
@@ -35,21 +36,18 @@ def plan_live(
     regular = [path for path, digest in chosen.items() if not digest.startswith(LINK_PREFIX)]
     partial = {*unfinished, *find_incomplete(regular, lambda path: staged[path, chosen[path]])}
 
-    def would_lose_data(choice: Choice) -> bool:
-        _, path, digest = choice
-        return path in local and not _extends(staged[path, digest], directory / path, local[path].digest)
-
-    # The files of one directory may be the parts of one checkpoint.
-    replacing = [choice for choice in merge.writes if would_lose_data(choice)]
-    damaged = {
-        posixpath.dirname(path) if path == part else part
-        for _, path, _ in replacing
-        for part in partial
-        if not part or is_within(path, part)
-    }
-    kept = {
-        path for _, path, _ in replacing if posixpath.dirname(path) in damaged or _is_in_any(path, damaged)
-    }
+    # The files beside a partial model may be further parts of its checkpoint. Those beside a log are not.
+    trees = tuple(f"{path}/".lstrip("/") for path in partial if path not in chosen)
+    saves = {dirname(path) for path in partial if path in chosen and splitext(path)[1] in _STATE_SUFFIXES}
+    kept = set()
+    for _, path, digest in merge.writes:
+        is_in_doubt = path in partial or dirname(path) in saves or path.startswith(trees)
+        if (
+            is_in_doubt
+            and path in local
+            and not _extends(staged[path, digest], directory / path, local[path])
+        ):
+            kept.add(path)
     merge.writes = [choice for choice in merge.writes if choice.path not in kept]
     if partial:
         names = join_names(sorted(path or "." for path in partial))
@@ -59,11 +57,7 @@ def plan_live(
     return merge
 
 
-def _is_in_any(path: str, directories: Collection[str]) -> bool:
-    return any(is_within(path, directory) for directory in directories)
-
-
-def _extends(new: Path, old: Path, old_digest: str) -> bool:
+def _extends(new: Path, old: Path, known: LocalFile) -> bool:
     """Return whether a file has only grown, as a log does."""
     if new.is_symlink() or not old.is_file() or (remaining := old.stat().st_size) >= new.stat().st_size:
         return False
@@ -72,7 +66,7 @@ def _extends(new: Path, old: Path, old_digest: str) -> bool:
         while data := file.read(min(remaining, READ_BYTES)):
             hasher.update(data)
             remaining -= len(data)
-    return hasher.hexdigest() == old_digest
+    return hasher.hexdigest() == known.digest
 
 
 def replace_live(merge: Merge, live: Mapping[str, LocalFile], *, deletes: bool) -> None:

@@ -97,7 +97,7 @@ class OtherFilesDelivery(Delivery):
             info = self._job.info
             place = (info.sweep.id, info.sweep.line) if info.sweep else ("", 0)
             for path, file in record.files.items():
-                returned[path] = ReturnedFile(file, info.created_at, *place)
+                returned[path] = ReturnedFile(file, info.full_name, info.created_at, *place)
             self._records.save_returned(self._path, returned)
             self._records.save_delivery(self._record_key(), record, self.KIND)
 

@@ -11,8 +11,9 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar, cast
 
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -75,6 +76,7 @@ class LaunchRecord(_Record):
     directory: str  #: The output directory or file, as an absolute path.
     shipped: dict[str, Fingerprint]  #: Its files at the launch. An output file is listed by its name.
     existed: bool = False  #: Whether it existed then.
+    snapshot: str = ""  #: The digests of the job's ``shipped_output``, one after the other.
     is_abandoned: bool = False  #: Whether the user has deleted the directory, and launched into it again.
 
     @property
@@ -103,7 +105,8 @@ class ReturnedFile(NamedTuple):
     """One of a job's other files, as it was stored."""
 
     file: Fingerprint
-    created_at: float  #: When the job was launched.
+    job: str  #: The job's full name.
+    created_at: float
     sweep: str = ""  #: The id of the job's sweep.
     line: int = 0
 
@@ -175,7 +178,9 @@ class Records:
     def launch(self, job_id: str) -> LaunchRecord | None:
         return self._read(f"job-{job_id}", LaunchRecord)
 
-    def save_launch(self, job_id: str, root: Path, output: str, paths: Iterable[str]) -> None:
+    def save_launch(
+        self, job_id: str, root: Path, output: str, paths: Iterable[str], snapshot: str = ""
+    ) -> None:
         """Remember the files with which ``output`` in ``root`` is shipped. A file needs no ``paths``."""
         directory = root / output
         delivered = self.delivery(directory).files
@@ -188,7 +193,11 @@ class Records:
         except OSError as error:
             raise ConfigError(f"Cannot read {error.filename}: {describe_os_error(error, root)}.") from None
         record = LaunchRecord(
-            root=str(root), directory=str(directory), shipped=shipped, existed=directory.exists()
+            root=str(root),
+            directory=str(directory),
+            shipped=shipped,
+            existed=directory.exists(),
+            snapshot=snapshot,
         )
         self._write(f"job-{job_id}", record)
 
@@ -229,12 +238,13 @@ class Records:
     @contextmanager
     def _edit_root(self, root: Path) -> Iterator[RootRecord]:
         with locked_directory(self._directory, "launch records", LOCK_TIMEOUT_S, DeadlineExceeded):
-            record = self.root(root) or RootRecord()
+            record = (self.root(root) or RootRecord()).model_copy()
             yield record
             self._write(_name_for("root", root), record)
 
     def returned(self, directory: Path) -> dict[str, ReturnedFile]:
-        return (self._read(_name_for("returned", directory), ReturnedRecord) or ReturnedRecord()).files
+        record = self._read(_name_for("returned", directory), ReturnedRecord)
+        return dict(record.files) if record else {}
 
     def save_returned(self, directory: Path, returned: dict[str, ReturnedFile]) -> None:
         self._write(_name_for("returned", directory), ReturnedRecord(files=returned))
@@ -302,7 +312,7 @@ class Records:
 
     def _read(self, name: str, kind: type[RecordT]) -> RecordT | None:
         try:
-            return kind.model_validate_json((self._directory / f"{name}.json").read_bytes())
+            return cast(RecordT, _parse(kind, (self._directory / f"{name}.json").read_bytes()))
         except (OSError, ValidationError):
             return None
 
@@ -321,6 +331,12 @@ class Records:
             paths = sorted(self._directory.glob(f"{kind}-*.json"), key=lambda path: path.stat().st_mtime_ns)
             for path in paths[:-MAX_RECORDS]:
                 files.remove(path)
+
+
+@lru_cache(maxsize=8)
+def _parse(kind: type[_Record], data: bytes) -> _Record:
+    """Return a record that callers must not change. A command reads the large ones several times."""
+    return kind.model_validate_json(data)
 
 
 def _name_for(kind: str, directory: Path) -> str:

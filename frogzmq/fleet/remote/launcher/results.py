@@ -16,6 +16,7 @@ from frogzmq.base.files import explain_os_errors
 from frogzmq.errors import FrogError
 from frogzmq.fabric.store import staging
 from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.store.importing import absolute_path
 from frogzmq.fabric.store.spans import COARSE_TICK_NS
 from frogzmq.fabric.wire.launch import JobState, JobStatus, Results
 from frogzmq.fabric.wire.outputs import SyncPoint
@@ -168,25 +169,49 @@ class Delivery:
         absent = {key: source for key, source in received_before.items() if source.key not in present}
         sources |= {key: source for key, source in absent.items() if source.is_finished or key not in outputs}
         wanted = {key: [Machine(source.key, source.name)] for key, source in absent.items()} | outputs
+        if not is_same_job and self._is_as_shipped(outputs):
+            record = self._new_record(wanted, sources, earlier)
+            record.digests, record.files = list(wanted), previous.files
+            self._records.save_delivery(self._path, record)
+            self._report(f"Stored the results in {self._name}: 0 files new or changed.")
+            self.received = {machine: True for machines in outputs.values() for machine in machines}
+            return True
         self._prepare(previous)
         versions = self._download(wanted, sources, incoming, received_before)
         if versions:
-            record = DeliveryRecord(
-                job=self._job.full_name,
-                attempt=self._attempt,
-                created_at=self._job.info.created_at,
-                sources={key: sources[key] for key in versions},
-                missing=self._missing({key: wanted[key] for key in versions}, earlier),
-                sync_points={key: point for key, point in self._sync_points.items() if key in versions},
-                snapshot=earlier.snapshot,
-                live=earlier.live,
-            )
-            if self._is_live:  # the final files are merged without these
-                record.sources, record.missing, record.sync_points = earlier.sources, earlier.missing, {}
+            record = self._new_record({key: wanted[key] for key in versions}, sources, earlier)
             self._merge(versions, incoming, previous, record)
             for key in () if self._is_live else versions.keys() & outputs.keys():
                 self.received |= dict.fromkeys(outputs[key], key not in self._incomplete)
         return len(versions) == len(wanted)
+
+    def _is_as_shipped(self, outputs: Mapping[str, list[Machine]]) -> bool:
+        """Return whether the job has changed nothing on any machine, and the files are all still here."""
+        is_whole = self._job.state is JobState.FINISHED and not self._missing(outputs, DeliveryRecord())
+        if not (self._launch and self._was_shipped and is_whole and list(outputs) == [self._launch.snapshot]):
+            return False
+        top = os.fspath(self._directory)
+        return not self._is_live and all(os.path.lexists(absolute_path(top, path)) for path in self._base)
+
+    def _new_record(
+        self,
+        merged: Mapping[str, list[Machine]],
+        sources: Mapping[str, OutputSource],
+        earlier: DeliveryRecord,
+    ) -> DeliveryRecord:
+        if self._is_live:  # the final files are merged without these
+            record = earlier.model_copy()
+        else:
+            record = DeliveryRecord(
+                sources={key: sources[key] for key in merged},
+                missing=self._missing(merged, earlier),
+                sync_points={key: point for key, point in self._sync_points.items() if key in merged},
+                snapshot=earlier.snapshot,
+                live=earlier.live,
+            )
+        record.job, record.attempt = self._job.full_name, self._attempt
+        record.created_at = self._job.info.created_at
+        return record
 
     def _prepare(self, previous: DeliveryRecord) -> None:
         """Read the local files that need not be staged if the job has left them as they were."""
