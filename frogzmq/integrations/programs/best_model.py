@@ -10,22 +10,18 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE
+from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE, UNSYNCHRONIZED_FILE
 
 
 def _is_private(path: str) -> bool:
     """Return whether a path is known to be this machine's own. In a shared one, the saves would collide."""
-    from frogzmq.fabric.config import JOB_WORK_DIRECTORY, WORKER_JOB_VARIABLE
+    from frogzmq.fabric.config import WORKER_JOB_VARIABLE, job_files_dir
 
-    job = os.environ.get(WORKER_JOB_VARIABLE)
-    synchronized = os.environ.get(SYNC_OUTPUT_VARIABLE)
-    if (
-        job
-        and synchronized
-        and Path(path).resolve().is_relative_to(Path(job, JOB_WORK_DIRECTORY, synchronized).resolve())
-    ):
+    if not (job := os.environ.get(WORKER_JOB_VARIABLE)):
         return False
-    return job is not None and Path(path).resolve().is_relative_to(Path(job).resolve())
+    root, resolved = job_files_dir(job).resolve(), Path(path).resolve()
+    output = "" if Path(job, UNSYNCHRONIZED_FILE).exists() else os.environ.get(SYNC_OUTPUT_VARIABLE)
+    return resolved.is_relative_to(root) and not (output and resolved.is_relative_to(root / output))
 
 
 def _broadcast_model(trainer: Any) -> None:

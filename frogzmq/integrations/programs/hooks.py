@@ -13,6 +13,7 @@ from frogzmq.errors import ConfigError
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"
 STARTS_VARIABLE = "FROGZMQ_STARTS"
 SYNC_OUTPUT_VARIABLE = "FROGZMQ_SYNC_OUTPUT"
+UNSYNCHRONIZED_FILE = "sync-abandoned"  # in a job's directory, once it has given up synchronizing
 
 
 class Hooks(NamedTuple):

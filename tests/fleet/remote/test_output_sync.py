@@ -1,20 +1,28 @@
-"""With ``--sync-output``, the machines' directories equal a shared one after each barrier."""
+"""With synchronization, the machines' directories equal a shared one after each barrier."""
 
 import errno
 import os
 import random
 import shutil
+import sqlite3
+import subprocess
+import sys
+import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from support.running.waiting import DEADLINE_S
+from support.workers.launches import A
 from support.workers.synced_jobs import FixedJob, read, write
 
+from frogzmq.base.platform import files
 from frogzmq.errors import FrogError
 from frogzmq.fabric.store.importing import add_path
 from frogzmq.fabric.wire.content import CUT_BYTES
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fabric.wire.outputs import OutputEntry
-from frogzmq.integrations.programs.output_sync import directory
+from frogzmq.integrations.programs.output_sync import directory, exchange
 from frogzmq.integrations.programs.output_sync.merging import merge
 
 
@@ -104,7 +112,10 @@ def test_a_barrier_without_changes_reads_no_file_and_has_one_exchange(job, monke
 
 def test_only_changed_chunks_travel_and_old_ones_are_deleted(job):
     frozen = random.Random(0).randbytes(2 * CUT_BYTES).hex()
-    job.launch({"step-0": frozen + "0" * CUT_BYTES})
+    job.launch()
+    write(job.a.out, {"step-0": frozen + "0" * CUT_BYTES})
+    job.barrier()
+    job.b.received_bytes = 0
     for step in (1, 2, 3):
         (job.a.out / f"step-{step - 1}").unlink()
         write(job.a.out, {f"step-{step}": frozen + str(step) * CUT_BYTES})
@@ -232,3 +243,132 @@ def test_no_received_path_leaves_the_directory(path, target):
     own = {"": OutputEntry(kind="directory"), "link": OutputEntry(kind="link", target=".")}
     with pytest.raises(FrogError):
         merge(own, [{path: OutputEntry(kind="link" if target else "file", target=target)}])
+
+
+def test_shipped_files_are_neither_read_nor_stored(job, monkeypatch):
+    monkeypatch.setattr(directory, "_read_chunk", None)
+    job.launch({"d/model": "weights" * 1000})
+    job.barrier()
+    assert job.b.store.used_bytes() == 0
+
+
+def test_an_output_that_is_a_file_is_synchronized(job):
+    job.launch()
+    for text in ("first", "second"):
+        job.a.out.write_text(text)
+        job.barrier()
+        assert job.b.out.read_text() == text
+
+
+def test_a_long_phase_takes_many_short_exchanges(job, monkeypatch):
+    def fetch_slowly(*args, stock=job.b.fetch, **options):
+        assert has_waited.wait(DEADLINE_S)
+        stock(*args, **options)
+
+    def observe(rank, number):
+        if number == 50:
+            has_waited.set()
+
+    has_waited = threading.Event()
+    monkeypatch.setattr(exchange, "ROUND_S", 0.001)
+    monkeypatch.setattr(job.b, "fetch", fetch_slowly)
+    job.launch()
+    write(job.a.out, {"model": "1"})
+    assert not any(job.try_barrier(observe))
+    assert directories(job) == [{"model": "1"}] * 3
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("journal", ["wal", "delete"])
+def test_a_database_keeps_its_locks_and_arrives_once_it_is_closed(job, journal):
+    job.launch({"kept": ""})
+    with closing(sqlite3.connect(job.a.out / "log.db", isolation_level=None)) as db:
+        db.executescript(f"PRAGMA journal_mode={journal}; CREATE TABLE log(step); BEGIN IMMEDIATE")
+        job.barrier()
+        code = "import sqlite3; sqlite3.connect('log.db', timeout=0).execute('BEGIN IMMEDIATE')"
+        other = subprocess.run([sys.executable, "-Ic", code], cwd=job.a.out, capture_output=True, check=False)
+        assert b"database is locked" in other.stderr
+        db.executescript("INSERT INTO log VALUES (1)")
+    job.barrier()
+    with closing(sqlite3.connect(job.b.out / "log.db")) as db:
+        assert db.execute("SELECT step FROM log").fetchall() == [(1,)]
+
+
+@pytest.mark.linux
+def test_a_locked_file_is_neither_read_nor_replaced(job):
+    job.launch({"lock": "0"})
+    with (job.b.out / "lock").open("w") as file:
+        os.lockf(file.fileno(), os.F_LOCK, 0)
+        write(job.a.out, {"lock": "a"})
+        job.barrier()
+        assert "POSIX" in Path(f"/proc/self/fdinfo/{file.fileno()}").read_text("utf-8")
+        assert os.path.samestat(os.fstat(file.fileno()), (job.b.out / "lock").stat())
+
+
+def test_files_that_nfs_cannot_delete_are_ignored(job, monkeypatch):
+    monkeypatch.setattr(files, "remove_tree", lambda path, check=False: None)
+    job.launch({"old/model": "0"})
+    write(job.b.out, {"old/.nfs000000000123456700000001": "0"})
+    shutil.rmtree(job.a.out / "old")
+    for step in "12":
+        write(job.a.out, {"model": step})
+        job.barrier()
+    assert directories(job) == [{"model": "2"}] * 3
+
+
+@pytest.mark.parametrize(
+    "cause", ["--retries", "store_bytes", "It is offline", "Rename or move", "Permission"]
+)
+def test_optional_synchronization_gives_way_to_removing_outdated_copies(job, monkeypatch, caplog, cause):
+    def replace(source, target, stock=files.replace):
+        if target == job.b.out / "model":
+            raise OSError(errno.EACCES, "Permission denied")
+        stock(source, target)
+
+    shipped = {"model": "0", "old/model": "0", "same": "0", "kept": "0", "own": "0"}
+    job.launch(shipped, is_sync_optional=True, retries=int(cause == "--retries"))
+    changes = {"model": "1" * 5000, "same": "0"}
+    write(job.a.out, changes)
+    shutil.rmtree(job.a.out / "old")
+    write(job.b.out, {"own": "b"})
+    job.a.is_serving = cause != "It is offline"
+    with monkeypatch.context() as patch:
+        if cause == "store_bytes":
+            patch.setattr(job.a.store, "max_bytes", 4000)
+        elif cause == "Rename or move":
+            write(job.c.out, {"..\\x": ""})
+        elif cause == "Permission":
+            patch.setattr(files, "replace", replace)
+        job.barrier()
+    assert read(job.b.out) == {"kept": "0", "own": "b"}
+    [message] = caplog.messages
+    assert cause in message
+    job.start_ranks()
+    job.barrier()
+    assert read(job.a.out).items() >= changes.items()
+    job.a.is_serving = True
+    job.fetch(JobState.FINISHED)
+    assert read(job.out) == changes | {"kept": "0", "own": "b"}
+
+
+def test_a_removed_copy_is_no_deletion_if_its_writer_is_lost(job):
+    job.launch({"model": "0"}, is_sync_optional=True)
+    write(job.a.out, {"model": "1"})
+    job.barrier()
+    write(job.a.out, {"model": "2"})
+    write(job.b.out, {"other": "2"})
+    job.a.is_serving = False
+    job.barrier()
+    assert read(job.b.out) == {"other": "2"}
+    job.fetch(offline=[A])
+    assert read(job.out) == {"model": "1", "other": "2"}
+
+
+@pytest.mark.linux
+def test_an_outdated_log_stays_while_a_rank_has_it_open(job):
+    job.launch({"log": "0"}, is_sync_optional=True, retries=1)
+    with (job.b.out / "log").open("a") as file:
+        append(job.a.out / "log", "a")
+        job.barrier()
+        file.write("b")
+    assert directories(job) == [{"log": "0a"}, {"log": "0b"}, {}]

@@ -1,4 +1,4 @@
-"""A fixed job that loses a machine never leaves a checkpoint that mixes two steps."""
+"""A fixed job that loses a machine leaves the newest whole checkpoint, and never one that mixes two steps."""
 
 import pytest
 from support.workers.launches import A, B, C
@@ -16,7 +16,7 @@ def job(tmp_path):
 
 
 def shards(step, machines="abc"):
-    return {f"ckpt/{name}": str(step) for name in machines}
+    return {f"ckpt/{'abc'.index(name)}": str(step) for name in machines}
 
 
 def save(job, step, machines="abc"):
@@ -25,7 +25,7 @@ def save(job, step, machines="abc"):
 
 
 @pytest.mark.parametrize("is_offline", [True, False], ids=["offline", "download fails"])
-def test_shipped_files_stay_until_all_results_are_here(job, is_offline):
+def test_shipped_shards_stay_until_all_results_are_here(job, is_offline):
     job.launch(shards(4) | {"old": ""}, sync=False)
     save(job, 20)
     (job.a.out / "old").rename(job.a.out / "new")
@@ -33,12 +33,11 @@ def test_shipped_files_stay_until_all_results_are_here(job, is_offline):
     job.fetch(JobState.FINISHED, offline=[C] if is_offline else [])
     assert read(job.out) == shards(4) | {"old": "", "new": ""}
     assert "The results of c are missing" in job.messages[-1]
-    assert "Any new sharded checkpoint there lacks the shards of c" in job.messages[-1]
-    assert "but never a sharded one" in job.messages[-1]
+    assert "may be incomplete, or shards of different steps" in job.messages[-1]
     job.c.is_serving = True
     assert job.fetch(JobState.FINISHED, offline=[B])
     assert read(job.out) == shards(20) | {"new": ""}
-    assert read(job.aside) == {"a/ckpt/a": "20", "b/ckpt/b": "20"}
+    assert read(job.aside) == {"a/ckpt/0": "20", "b/ckpt/1": "20"}
 
 
 @pytest.mark.parametrize(
@@ -60,30 +59,29 @@ def test_the_shipped_checkpoint_is_kept_if_a_loss_may_have_cut_a_save_short(
 
 
 def test_a_machine_that_returns_without_results_completes_the_fetch(job):
-    job.launch({"model": "4"}, sync=False)
-    write(job.a.out, {"model": "20"})
+    job.launch(shards(4), sync=False)
+    save(job, 20, "a")
     job.fetch(offline=[C])
     job.fetch(offline=[C])
     assert "already stored" in job.messages[0]
     files.remove_tree(job.c.out)
     job.fetch()
-    assert read(job.out) == {"model": "20"}
+    assert read(job.out) == shards(4) | shards(20, "a")
 
 
 @pytest.mark.parametrize(
     "fields", [{"elastic": True}, {"training": TrainingReport(number=1, state=LoopState.PAUSED, step=1)}]
 )
 def test_the_results_of_a_team_are_not_held_back(job, fields):
-    job.launch({"model": "4"}, sync=False)
-    write(job.a.out, {"model": "20"})
+    job.launch(shards(4), sync=False)
+    save(job, 20, "a")
     job.fetch(offline=[C], **fields)
-    assert read(job.out) == {"model": "20"}
+    assert read(job.out) == shards(4) | shards(20, "a")
 
 
-def test_a_lost_machine_leaves_exactly_the_last_snapshot(job):
-    job.launch(shards(4) | {"old": "4", "config": ""})
+def test_a_lost_machine_leaves_the_shards_of_the_last_snapshot(job):
+    job.launch(shards(4) | {"config": ""})
     save(job, 8)
-    (job.c.out / "old").unlink()
     job.barrier()
     save(job, 12, "ab")
     write(job.a.out, {"later/file": "12"})
@@ -93,9 +91,9 @@ def test_a_lost_machine_leaves_exactly_the_last_snapshot(job):
         host.store.gc(everything=True, grace_s=0)
     for offline in ([C], []):
         job.fetch(offline=offline)
-        assert read(job.out) == shards(8) | {"config": ""}
-        assert read(job.aside / "files=replaced") == shards(4) | {"old": "4"}
-        assert read(job.aside / "a") == shards(12, "a") | {"later/file": "12"}
+        assert read(job.out) == shards(8) | {"config": "", "later/file": "12"}
+        assert read(job.aside / "files=replaced") == shards(4)
+        assert read(job.aside / "a") == shards(12, "a")
         assert read(job.aside / "b") == shards(12, "b")
 
 
@@ -105,7 +103,6 @@ def test_before_the_first_barrier_the_snapshot_is_what_was_shipped(job, shipped)
     save(job, 8, "ab")
     job.fetch(offline=[C])
     assert read(job.out) == shipped
-    assert "No barrier had synchronized" in job.messages[-1]
     assert not job.records.was_deleted("1" * 32, "train.py-111111")
 
 
@@ -137,7 +134,7 @@ def test_a_failure_at_any_point_of_a_synchronization_leaves_one_step(job, exchan
     job.launch(shards(4))
     save(job, 8)
     assert any(job.try_barrier(lambda rank, number: number == exchange and rank < 3))
-    job.fetch(offline=offline)
+    job.fetch(offline=offline, exit_code=1)
     is_lost = (exchange == 1 and offline) or (exchange == 2 and C in offline)
     assert read(job.out) == shards(4 if is_lost else 8)
 
@@ -172,7 +169,7 @@ def test_results_can_be_fetched_again_after_their_snapshot_was_evicted(job):
     job.launch(shards(4))
     save(job, 8)
     for host in job.hosts.values():
-        job.outputs(host).release_snapshot()
+        job.synced(host).release()
         host.store.gc(everything=True, grace_s=0)
         assert host.store.used_bytes() == 0
     assert job.fetch(JobState.FINISHED)

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from support.running.waiting import DEADLINE_S
 from support.workers.launches import A, B, C, status
@@ -24,6 +25,8 @@ from frogzmq.fleet.remote.launcher.results import Delivery, Offer
 from frogzmq.fleet.remote.project import OTHER_VERSIONS
 from frogzmq.fleet.remote.snapshots import Snapshot
 from frogzmq.fleet.remote.worker.outputs import Outputs
+from frogzmq.fleet.remote.worker.synced import SyncedOutput
+from frogzmq.integrations.programs.output_sync import exchange
 from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
 from frogzmq.integrations.programs.output_sync.exchange import Synchronizer
 
@@ -89,18 +92,20 @@ class FixedJob(ExitStack):
         self.records = Records(root)
         self.messages: list[str] = []
         self.exchanges = 0
+        self.enter_context(patch.object(exchange, "ROUND_S", DEADLINE_S))  # each phase takes one exchange
         self._processes = self.enter_context(ExitStack())
 
-    def launch(self, shipped=None, *, sync=True) -> None:
+    def launch(self, shipped=None, *, sync=True, **fields) -> None:
         """Ship the files. The first machine gets two ranks."""
         write(self.out, shipped or {})
         self.records.save_launch("1" * 32, self.out.parent, "out", shipped or ())
-        self._spec = JobSpec.model_construct(id="1" * 32, name="train.py", output="out", sync_output=sync)
+        self._spec = JobSpec.model_construct(
+            id="1" * 32, name="train.py", output="out", sync_output=sync, **fields
+        )
         for host in self.hosts.values():
             if shipped:
                 shutil.copytree(self.out, host.out)
-            if sync:
-                self.outputs(host).record_shipped()
+            self.synced(host).prepare({})
         self.start_ranks()
 
     def start_ranks(self) -> None:
@@ -112,8 +117,8 @@ class FixedJob(ExitStack):
             self._processes.enter_context(directory.threads)
             self.ranks.append(Synchronizer(directory, host, peers, rank))
 
-    def outputs(self, host: Host) -> Outputs:
-        return Outputs(host.out.parent, self._spec, host.store)
+    def synced(self, host: Host) -> SyncedOutput:
+        return SyncedOutput(host.directory, self._spec, host.store, self.messages.append)
 
     def try_barrier(self, is_cut=lambda rank, number: False) -> list[BaseException | None]:
         """Return each rank's error. ``is_cut`` says whether a rank misses the result of an exchange."""
@@ -157,10 +162,10 @@ class FixedJob(ExitStack):
             results = Results.UNFETCHED if host.out.exists() else Results.NONE
             statuses[machine] = status(state, results=results, output="out", **{"elastic": False} | fields)
             if host.out.exists():
-                reply = self.outputs(host).export(
-                    lambda *_: None, other_files=False, is_interrupted=machine in rebooted
-                )
-                offers.append(Offer(machine, Snapshot(reply.content, reply.attributes), reply.synchronized))
+                outputs = Outputs(host.directory, self._spec, host.store)
+                reply = outputs.export(lambda *_: None, other_files=False, is_live=False)
+                point = self.synced(host).export(is_interrupted=machine in rebooted)
+                offers.append(Offer(machine, Snapshot(reply.content, reply.attributes), point))
 
         def fetch(digest, sources, use):
             if not self.laptop.store.check(digest):

@@ -54,7 +54,7 @@ def find_incomplete(paths: Collection[str], locate: Callable[[str], Path]) -> se
 
 
 def _lacks_shards(directory: str, names: set[str], locate: Callable[[str], Path]) -> bool:
-    """Check a directory of ``torch.distributed.checkpoint``. Its metadata is a pickle, so it is not loaded."""
+    """Check a directory of ``torch.distributed.checkpoint``, without unpickling its metadata."""
     if ".metadata" not in names:
         return not any(name.endswith(".metadata") for name in names)  # each rank may have its own
     metadata = locate(f"{directory}/.metadata".lstrip("/")).read_bytes()

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import NamedTuple
 
 from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.outputs import SyncPoint
 from frogzmq.fleet.remote.launcher.destination import REPLACED, job_versions
 from frogzmq.fleet.remote.launcher.differences import Staged
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.merging import (
+    Choice,
     Digests,
     LocalFile,
     Merge,
     Version,
     plan_merge,
-    plan_partial,
-    plan_snapshot,
     without_stale_copies,
 )
 from frogzmq.fleet.remote.launcher.records import DeliveryRecord
+from frogzmq.fleet.remote.launcher.salvage import salvage
 from frogzmq.fleet.remote.names import join_names
 
 DIGEST_CHARS = 64
@@ -48,37 +49,87 @@ def plan_delivery(
     staged: Staged,
 ) -> Plan:
     """Plan the merge of ``versions``, which are by output, and note in ``record`` what it holds back."""
-    current = without_stale_copies(list(versions.values()))
+    points = record.sync_points
+    existing = {path for version in versions.values() for path in version.files}
+    restorable = None if record.missing else existing
+    whole = {key: _complete(version, points.get(key), base, restorable) for key, version in versions.items()}
+    current = without_stale_copies(list(whole.values()))
     delivered = record.snapshot or {}
-    if key := _choose_snapshot(job, record):
-        merge = plan_snapshot(versions[key], current, {**base, **delivered}, local)
-        contents = [record.sync_points[key].content]
-        record.snapshot, deletes = dict(versions[key].synchronized), True
+    has_lost_machine = _has_lost_machine(job, previous)
+    # Without synchronization, no shard would ever count as whole. A single file is no shard.
+    if _may_be_inconsistent(job, record) or (has_lost_machine and (points or len(existing) == 1)):
+        number = max((point.number for point in points.values()), default=0)
+        newest = [key for key, point in points.items() if point.number == number]
+        # The others may have a mix of two snapshots, or a part of a save.
+        behind = {key for key, point in points.items() if point.is_midway or key not in newest}
+        onward = [version for key, version in whole.items() if key not in behind]
+        snapshot = whole[newest[0]].synchronized if newest else base
+        files = salvage(snapshot, onward, base, staged, is_missing=bool(record.missing or behind))
+        merge = _plan_exactly(files, versions, current, {**base, **delivered}, local)
+        merge.held_back = [choice for choice in merge.held_back if choice.digest != base.get(choice.path)]
+        record.snapshot, contents, deletes = files, [], False
     else:
         current = [version._replace(rewritten={*version.rewritten, *delivered}) for version in current]
-        merge = (plan_partial if record.missing else plan_merge)(current, {**base, **delivered}, local)
-        contents = [key[:DIGEST_CHARS] for key in versions]
-        record.snapshot = None
-        deletes = not record.missing and any(version.is_finished for version in current)
-    in_place = base if record.snapshot is None else record.snapshot
+        merge = plan_merge(current, {**base, **delivered}, local)
+        record.snapshot, contents = None, [key[:DIGEST_CHARS] for key in versions]
+        deletes = any(version.is_finished for version in current)
+    in_place = record.snapshot or {}
     record.outdated = {path: in_place[path] for _, path, _ in merge.held_back if path in in_place}
-    is_whole = not record.missing and record.snapshot is None
-    keeps_replaced = record.snapshot is not None or _has_lost_machine(job, previous)
-    is_comparable = is_whole and not record.sync_points
+    is_whole = record.snapshot is None
+    keeps_replaced = not is_whole or has_lost_machine
+    is_comparable = is_whole and not any(point.number for point in points.values())
     return Plan(merge, current, contents, deletes, is_whole, is_comparable, keeps_replaced)
 
 
-def _choose_snapshot(job: Job, record: DeliveryRecord) -> str | None:
-    """Return the output with the newest synchronized snapshot, if only that is known to be whole."""
-    points = record.sync_points
-    is_interrupted = job.state is not JobState.FINISHED and any(
-        point.is_interrupted for point in points.values()
-    )
+def _complete(
+    version: Version, point: SyncPoint | None, base: Digests, restorable: Container[str] | None
+) -> Version:
+    """Add the shipped files to a machine's snapshot, and undo its removal of outdated copies.
+
+    Only the paths in ``restorable`` can have been removed like that. With None, all can.
+    """
+    if point is None:
+        return version
+    deleted = tuple(f"{path}/" for path in point.deleted)
+    snapshot = {path: digest for path, digest in base.items() if not f"{path}/".startswith(deleted)}
+    snapshot |= version.synchronized
+    removed = {}
+    if point.has_removed:
+        removed = {path: snapshot[path] for path in snapshot if restorable is None or path in restorable}
+    return version._replace(files={**removed, **version.files}, synchronized=snapshot)
+
+
+def _may_be_inconsistent(job: Job, record: DeliveryRecord) -> bool:
+    """Return whether a save may have been cut short, or a machine's part of one is missing."""
+    points = record.sync_points.values()
+    is_interrupted = job.state is not JobState.FINISHED and any(point.is_interrupted for point in points)
     # The return of a machine does not complete the checkpoint that its loss has cut short.
-    was_lost = record.snapshot is not None and job.state is JobState.FAILED
-    if job.has_fixed_ranks and (record.missing or is_interrupted or was_lost):
-        return max(points, key=lambda key: points[key].number, default=None)
-    return None
+    was_lost = bool(points) and record.snapshot is not None and job.state is JobState.FAILED
+    return job.has_fixed_ranks and (bool(record.missing) or is_interrupted or was_lost)
+
+
+def _plan_exactly(
+    files: Digests,
+    fetched: Mapping[str, Version],
+    current: list[Version],
+    base: Digests,
+    local: Mapping[str, LocalFile],
+) -> Merge:
+    """Deliver ``files`` as far as they were fetched, and hold back all other versions."""
+    owners: dict[tuple[str, str], str] = {}
+    for version in reversed(list(fetched.values())):
+        owners |= dict.fromkeys([*version.synchronized.items(), *version.files.items()], version.machine)
+
+    def choose(items: Iterable[tuple[str, str]]) -> list[Choice]:
+        return [Choice(owners[item], *item) for item in items if item in owners]
+
+    merge = plan_merge([Version("", True, files)], base, local)
+    merge.writes = choose(choice[1:] for choice in merge.writes)
+    merge.conflicts = choose(choice[1:] for choice in merge.conflicts)
+    merge.held_back = choose(
+        sorted({item for version in current for item in version.files.items()} - files.items())
+    )
+    return merge
 
 
 def _has_lost_machine(job: Job, previous: DeliveryRecord) -> bool:
@@ -93,29 +144,22 @@ def explain_loss(job: Job, name: str, merge: Merge, record: DeliveryRecord, *, h
     missing = join_names(sorted(names.get(peer, peer[:8]) for peer in record.missing))
     where = job_versions(name, record.job)
     cause = f"The results of {missing} are missing" if missing else "The job was interrupted"
-    sentences = [f"warning: {cause}, so {_describe_directory(name, missing, merge, record)}."]
+    sentences = [f"warning: {cause}, so {_describe_directory(name, record)}."]
     if merge.held_back:
         paths = join_names(sorted({choice.path for choice in merge.held_back}))
         sentences.append(
-            f"The newer versions of {paths} are in {where}, under each machine's name. You can copy a "
-            f"checkpoint that one rank has written alone into {name}, but never a sharded one."
+            f"The newer versions of {paths} may be incomplete, or shards of different steps. They are in "
+            f"{where}, under each machine's name."
         )
     if has_replaced:
         sentences.append(f"The shipped files that were replaced are in {os.path.join(where, REPLACED)}.")
     return " ".join(sentences)
 
 
-def _describe_directory(name: str, missing: str, merge: Merge, record: DeliveryRecord) -> str:
-    if record.snapshot is not None and any(point.number for point in record.sync_points.values()):
-        return f"{name} has the files of the last synchronization"
+def _describe_directory(name: str, record: DeliveryRecord) -> str:
     if record.snapshot is not None:
-        return f"{name} has only what was shipped. No barrier had synchronized any of the job's changes"
-    if not missing:
-        return (
-            f"if it was overwriting a sharded checkpoint, {name} now mixes the shards of two steps, and the "
-            "next launch would train from them. --sync-output prevents that"
-        )
-    text = f"{name} keeps the files that were shipped"
-    if merge.writes:
-        text += f". Any new sharded checkpoint there lacks the shards of {missing}, and cannot be loaded"
-    return text
+        return f"{name} has the newest files that are known to be whole"
+    return (
+        f"if it was overwriting a sharded checkpoint, {name} now mixes the shards of two steps, and the "
+        "next launch would train from them. Leaving out --no-sync-output prevents that"
+    )

@@ -33,7 +33,7 @@ class Version(NamedTuple):
     score: float | None = None  #: That of its best model, with a sign that makes a higher one better.
     is_leader: bool = False  #: Whether it led the team when the loop ended.
     rewritten: Collection[str] = ()  #: The files that it has written again, with the content of the base.
-    synchronized: Digests = MappingProxyType({})  #: Its files after the last ``--sync-output`` barrier.
+    synchronized: Digests = MappingProxyType({})  #: Its files after the last synchronization.
 
     def has_written(self, path: str, base: Digests) -> bool:
         return path in self.files and (self.files[path] != base.get(path) or path in self.rewritten)
@@ -110,27 +110,6 @@ def without_stale_copies(versions: Sequence[Version]) -> list[Version]:
     """Leave out the synchronized files that another machine has changed or deleted since."""
     stale = {item for version in versions for item in version.synchronized.items() - version.files.items()}
     return [version._replace(files=dict(version.files.items() - stale)) for version in versions]
-
-
-def plan_partial(versions: Sequence[Version], base: Digests, local: Mapping[str, LocalFile]) -> Merge:
-    """Merge only new files, because a missing machine may have the rest of an overwritten checkpoint."""
-    merge = plan_merge(versions, base, local)
-    shipped = base.keys() & local.keys()
-    merge.held_back = [choice for choice in merge.writes if choice.path in shipped]
-    merge.writes = [choice for choice in merge.writes if choice.path not in shipped]
-    merge.deletions = []
-    return merge
-
-
-def plan_snapshot(
-    newest: Version, versions: Sequence[Version], base: Digests, local: Mapping[str, LocalFile]
-) -> Merge:
-    """Deliver exactly the synchronized files of ``newest``, and hold back all other versions."""
-    merge = plan_merge([Version(newest.machine, True, newest.synchronized)], base, local)
-    synchronized = newest.synchronized.items()
-    later = {item: version.machine for version in versions for item in version.files.items() - synchronized}
-    merge.held_back = [Choice(machine, *item) for item, machine in sorted(later.items())]
-    return merge
 
 
 def _merge_file(

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from pathlib import Path
+from posixpath import dirname
 
 from frogzmq.errors import FrogError
-from frogzmq.fabric.store import holds
 from frogzmq.fabric.store.disk import MissingChunks, Store
+from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import JobSpec
-from frogzmq.fabric.wire.outputs import SyncPoint, SyncRecord
+from frogzmq.fabric.wire.outputs import MAX_DELETED, SyncPoint, SyncRecord
 from frogzmq.fleet.remote.snapshots import add_entries
 from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE, startup_path
 from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
@@ -30,28 +31,43 @@ class SyncedOutput:
 
     def prepare(self, env: Mapping[str, str]) -> dict[str, str]:
         """Make the shipped files the first snapshot, and return the variables to add to ``env``."""
+        variables = {"PYTHONPATH": startup_path(env)}  # every job has some hooks
         if not self._spec.sync_output:
-            return {}
+            return variables
         directory = self._directory()
-        with self._store.hold(holds.IMPORT):
-            entries = directory.read()
-            bundle = directory.bundle(entries.values())
-            self._store.pin(bundle.digest)
-        directory.save(SyncRecord(entries=entries, bundle=bundle.digest))
-        return {SYNC_OUTPUT_VARIABLE: self._spec.output, "PYTHONPATH": startup_path(env)}
+        try:
+            directory.record_shipped(is_optional=self._spec.is_sync_optional)
+        except FrogError:
+            if not self._spec.is_sync_optional:
+                raise
+            directory.save(SyncRecord(is_optional=True))
+            directory.unsynchronized.write_text("It cannot be listed.", "utf-8")
+        if self._spec.retries:
+            directory.unsynchronized.write_text("A job with --retries does not synchronize.", "utf-8")
+        return variables | {SYNC_OUTPUT_VARIABLE: self._spec.output}
 
     def export(self, *, is_interrupted: bool) -> SyncPoint | None:
         """Add the snapshot of a job that has ended to the store, if it has one."""
         if not self._spec.sync_output:
             return None
         directory = self._directory()
+        record = directory.record
+        if directory.root.is_file() and "" not in record.entries:  # an empty snapshot would be a directory
+            return None
         name = f"synchronized output of {self._spec.full_name}"
         try:
-            snapshot = add_entries(self._store, directory.record.entries, name)
+            snapshot = add_entries(self._store, record.entries, name)
         except MissingChunks:  # it was evicted after a fetch
             return None
-        is_interrupted |= directory.marker.exists()
-        return SyncPoint(number=directory.record.number, is_interrupted=is_interrupted, **snapshot._asdict())
+        deleted = {_outermost(path, record.entries) for path in record.deleted}
+        return SyncPoint(
+            number=record.number,
+            is_interrupted=is_interrupted or directory.marker.exists(),
+            is_midway=directory.marker.exists(),
+            deleted=sorted(path for path in deleted if len(path) <= limits.NAME_CHARS)[:MAX_DELETED],
+            has_removed=directory.unsynchronized.exists(),
+            **snapshot._asdict(),
+        )
 
     def release(self) -> None:
         """Let the store evict the snapshot, if the job has one."""
@@ -60,3 +76,10 @@ class SyncedOutput:
                 directory = self._directory()
                 directory.prune()
                 self._store.unpin(directory.record.bundle)
+
+
+def _outermost(deleted: str, existing: Container[str]) -> str:
+    """Return a deleted path, or the directory together with which it was deleted."""
+    while dirname(deleted) and dirname(deleted) not in existing:
+        deleted = dirname(deleted)
+    return deleted

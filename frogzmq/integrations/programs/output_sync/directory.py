@@ -1,6 +1,7 @@
 """One machine's output directory, and its last synchronized snapshot.
 
 The store has a copy of every file in the snapshot, because programs overwrite their checkpoints in place.
+Files that are still as shipped are the exception: the launcher has them, so only their state is recorded.
 Files are cut as in any other content, but never packed, so that each one can be compared by its chunks.
 """
 
@@ -8,17 +9,20 @@ from __future__ import annotations
 
 import logging
 import os
+import re
+import secrets
 import shutil
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from frogzmq.base.files import write_atomic
-from frogzmq.base.platform import files
+from frogzmq.base.files import disk_of, write_atomic
+from frogzmq.base.platform import files, processes
+from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.store import listing
@@ -28,13 +32,18 @@ from frogzmq.fabric.store.scanning import Scope, Source, scan
 from frogzmq.fabric.store.spans import FileState
 from frogzmq.fabric.wire.content import CUT_BYTES, ChunkRef, ContentManifest
 from frogzmq.fabric.wire.outputs import OutputEntry, SyncRecord
+from frogzmq.integrations.programs.hooks import UNSYNCHRONIZED_FILE
 from frogzmq.integrations.programs.output_sync.assembly import Assembly
+from frogzmq.integrations.programs.output_sync.locks import find_in_use
 from frogzmq.integrations.programs.output_sync.merging import Entries
 
 logger = logging.getLogger("frogzmq.programs.output_sync.directory")
 
-THREADS = 4
+THREADS = 5  # one of them runs a phase, and hands out chunks to the others
 BATCH_CHUNKS = 1024  # are queued for the threads at a time
+SPACE_FACTOR = 3  # new files need space in the store, in the directory, and for the program's next save
+SHIPPED = OutputEntry(kind="file", mtime_ns=-1)  # stands for any file that is still as shipped
+_NFS_LEFTOVER = re.compile(r"\.nfs[0-9a-f]{8,}")  # a deleted file that is still open
 
 
 class SyncedDirectory:
@@ -42,52 +51,130 @@ class SyncedDirectory:
 
     Attributes:
         marker: A file that exists while the machines' directories could combine into a mixed checkpoint.
+        unsynchronized: A file that exists once the job has given up synchronizing. It may say why.
+        entries: Those of the snapshot, including the shipped files.
+        in_use: The changed files that the last ``read`` has left alone, because they are locked.
     """
 
     def __init__(self, job_dir: Path, output: str, store: Store) -> None:
         self.root = Path(os.path.realpath(job_files_dir(job_dir)), output)
         self.marker = job_dir / "sync-incomplete"
+        self.unsynchronized = job_dir / UNSYNCHRONIZED_FILE
         self._staging = job_dir / "sync-staging"
         self.bundle_name = f"synchronized output of job {job_dir.name}"
         self.store = store
         self.threads = ThreadPoolExecutor(THREADS, "frogzmq-sync")
         self.record = SyncRecord()
         self._record_path = job_dir / "sync.json"
-        self._known: dict[str, tuple[FileState, OutputEntry]] = {}  # the files that need not be read again
         with suppress(FileNotFoundError):
             self.record = SyncRecord.model_validate_json(self._record_path.read_bytes())
+        shipped = self.record.shipped
+        self.entries = dict.fromkeys(shipped.keys() - self.record.deleted, SHIPPED) | self.record.entries
+        self.in_use: set[str] = set()
+        # The files that need not be read again while they have this state.
+        self._known = {path: (state, SHIPPED) for path, state in shipped.items()}
 
-    def read(self) -> Entries:
-        """List the directory, and copy the new chunks into the store."""
+    def record_shipped(self, *, is_optional: bool) -> None:
+        """Make the present files the first snapshot, without reading them."""
+        shipped = {}
+
+        def note(path: str, item: os.DirEntry[str]) -> bool:
+            if is_file := item.is_file(follow_symlinks=False):
+                shipped[path] = FileState.of(os.stat(item.path))
+            return is_file
+
+        if self.root.is_file():
+            shipped[""] = FileState.of(self.root.stat())
+        entries, _ = self._scan(note, tolerant=True)
+        self.save(SyncRecord(entries=entries, shipped=shipped, is_optional=is_optional))
+
+    def _scan(
+        self, excludes: Callable[[str, os.DirEntry[str]], bool], *, tolerant: bool
+    ) -> tuple[Entries, list[Source]]:
+        """Return the directories and links, and the files that are not excluded."""
         if not self.root.exists():
-            return {}
-        if not self.root.is_dir():
-            raise ConfigError("It is a file. Give --output a directory, and let the script write into that.")
-        scope = Scope(os.path.realpath(self.root), keeps_links=True)
+            return {}, []
+        scope = Scope(os.path.realpath(self.root), excludes=excludes, keeps_links=True, tolerant=tolerant)
         found = scan(scope, self.store.private_dirs, logger.debug)
         entries = {path: OutputEntry(kind="link", target=target) for path, target in found.links.items()}
-        root = Source(listing.FileEntry("", is_directory=True), FileState.of(found.info), found.info.st_mode)
-        for source in (root, *found.sources):
+        directories = {
+            entry.path: (state.mtime_ns, mode) for entry, state, mode in found.sources if entry.is_directory
+        }
+        if stat.S_ISDIR(found.info.st_mode):
+            directories[""] = found.info.st_mtime_ns, found.info.st_mode
+        for path, (mtime_ns, mode) in directories.items():
+            old = self.entries.get(path)
+            is_known = old is not None and old.kind == "directory"
+            entries[path] = (
+                self.entries[path]
+                if is_known
+                else OutputEntry(kind="directory", mtime_ns=mtime_ns, mode=mode)
+            )
+        return entries, [source for source in found.sources if not source.entry.is_directory]
+
+    def read(self, *, copies: bool = True) -> Entries:
+        """List the directory, and copy the new chunks into the store. Without ``copies``, read no file."""
+        if copies:  # the store may have lost the chunks of a synchronization that has failed
+            self._known = {
+                path: last for path, last in self._known.items() if last[1] is self.entries.get(path)
+            }
+        known, unchanged = self._known, {}
+
+        def skip(path: str, item: os.DirEntry[str]) -> bool:
+            """Most files are unchanged, and the scan would take much longer for each."""
+            if last := known.get(path):
+                info = os.stat(item.path, follow_symlinks=False)
+                if last[0] == (info.st_size, info.st_mtime_ns, info.st_ctime_ns, info.st_ino):
+                    unchanged[path] = last[1]
+                    return True
+            return _NFS_LEFTOVER.fullmatch(item.name) is not None
+
+        entries, sources = self._scan(skip, tolerant=not copies)
+        entries |= unchanged
+        changed = {}
+        for source in sources:  # a link that is followed may still lead to an unchanged file
+            state, entry = known.get(path := source.entry.path, (None, SHIPPED))
+            if state == source.state:
+                entries[path] = entry
+            else:
+                changed[path] = source
+        self.in_use = find_in_use(self.root, changed) if changed and copies else set()
+        entries |= {path: self.entries[path] for path in self.in_use if path in self.entries}
+        sources = [source for path, source in changed.items() if path not in self.in_use]
+        if copies:
+            self._require_space(sum(source.state.size for source in sources))
+        for source in sources:
             with suppress(FileNotFoundError):  # deleted since the scan
-                entries[source.entry.path] = self._describe(source)
-        self._known = {path: known for path, known in self._known.items() if path in entries}
+                entries[source.entry.path] = self._describe(source) if copies else self._summarize(source)
         return entries
+
+    def _require_space(self, size: int) -> None:
+        """A job that has not asked to synchronize must not run out of space because of it."""
+        if size and self.record.is_optional:
+            free = disk_of(self.root).free // SPACE_FACTOR
+            if size > min(free, self.store.max_bytes):
+                limit = "disk" if size > free else "store (store_bytes)"
+                raise ConfigError(f"The {limit} has too little space for {format_bytes(size)} of new files.")
+
+    def _summarize(self, source: Source) -> OutputEntry:
+        """Describe a file by its time alone."""
+        entry = self.entries.get(source.entry.path)
+        if entry is None or (entry.size, entry.mtime_ns) != source.state[:2]:
+            entry = OutputEntry(kind="file", mtime_ns=source.state.mtime_ns, mode=source.mode)
+        let_timestamps_settle([source])
+        self._known[source.entry.path] = source.state, entry
+        return entry
 
     def _describe(self, source: Source) -> OutputEntry:
         path, state = source.entry.path, source.state
-        entry = self.record.entries.get(path)
-        if source.entry.is_directory:
-            if entry is not None and entry.kind == "directory":
-                return entry
-            return OutputEntry(kind="directory", mtime_ns=state.mtime_ns, mode=source.mode)
-        if entry is not None and self._known.get(path) == (state, entry):
-            return entry
+        entry = self.entries.get(path)
         let_timestamps_settle([source])
         is_settled = not state.unsettled_ns(time.time_ns())
         # A log that differs between the machines stays local as long as it only grows.
         if entry is None or path not in self.record.local or not _begins_with(self.root / path, entry):
             chunks = tuple(self._add_file(self.root / path, state.size))
-            entry = OutputEntry(kind="file", chunks=chunks, mtime_ns=state.mtime_ns, mode=source.mode)
+            new = OutputEntry(kind="file", chunks=chunks, mtime_ns=state.mtime_ns, mode=source.mode)
+            entry = self.entries[path] if new == entry else new  # identical entries are compared faster
         if is_settled:  # a file that has changed meanwhile has another state, and is read again next time
             self._known[path] = state, entry
         return entry
@@ -119,6 +206,18 @@ class SyncedDirectory:
         write_atomic(self._record_path, record.model_dump_json(), "synchronized snapshot", private=True)
         self.record = record
 
+    def advance(self, entries: Entries, local: frozenset[str], bundle: str) -> None:
+        """Make ``entries`` the next snapshot."""
+        update = {
+            "number": self.record.number + 1,
+            "entries": {path: entry for path, entry in entries.items() if entry is not SHIPPED},
+            "deleted": frozenset(self.record.shipped.keys() - entries.keys()),
+            "local": local,
+            "bundle": bundle,
+        }
+        self.save(self.record.model_copy(update=update))
+        self.entries = entries
+
     def prune(self) -> None:
         """Delete the staged and the replaced files, and all bundles except that of the snapshot."""
         files.remove_tree(self._staging)
@@ -133,7 +232,8 @@ class SyncedDirectory:
             if old.get(path) is not new.get(path) and parent in old and old[parent].kind == "directory":
                 self._refuse_link(self.root / parent)
         files.remove_tree(self._staging)  # an earlier script of the job may have left it
-        self._staging.mkdir()
+        self._staging.mkdir(exist_ok=True)  # NFS cannot delete a file that a rank still has open
+        self._require_space(sum(entry.size for _, entry, _ in self._writes(old, new)))
         assembly = Assembly(self.store)
         for path, entry, staged in self._writes(old, new):
             if entry.kind == "link":
@@ -160,20 +260,47 @@ class SyncedDirectory:
         """Change the directory from ``old`` to ``new``."""
         for path in sorted(old, key=listing.sort_key, reverse=True):
             if path not in new or new[path].kind != old[path].kind:
-                files.remove_tree(self.root / path, check=True)
+                self._discard(self.root / path)
+        self.root.parent.mkdir(parents=True, exist_ok=True)
         for path, entry, staged in self._writes(old, new):
             target = self.root / path
             if entry.kind == "directory":
                 target.mkdir(entry.mode & 0o777 | stat.S_IRWXU, parents=True, exist_ok=True)
-            elif entry.kind == "link" or not _append(staged, target, old.get(path)):
-                if os.path.lexists(target):  # deleting a large file is slow, so `prune` does that
-                    files.replace(target, staged.with_suffix(".old"))
+            elif entry.kind == "link" or not _append(staged, target, self._size_of(path, old.get(path))):
+                self._discard(target)
                 files.replace(staged, target)
             if entry.kind == "file":
                 os.utime(target, ns=(entry.mtime_ns, entry.mtime_ns))
                 with suppress(OSError):  # some file systems have no permissions
                     target.chmod(entry.mode & 0o777 | stat.S_IRUSR)
                 self._known[path] = FileState.of(target.stat())._replace(size=entry.size), entry
+
+    def _size_of(self, path: str, entry: OutputEntry | None) -> int | None:
+        if entry is SHIPPED:
+            return self.record.shipped[path][0]
+        return entry.size if entry is not None and entry.kind == "file" else None
+
+    def _discard(self, path: Path) -> None:
+        """Leave the deletion to ``prune``. It is slow for a large file, and may fail on NFS."""
+        if os.path.lexists(path):
+            files.replace(path, self._staging / f"old-{secrets.token_hex(8)}")
+
+    def remove_copies(self, paths: Collection[str]) -> set[str]:
+        """Remove files, and directories that are then empty. Return the paths that are gone."""
+        if not paths:
+            return set()
+        self.unsynchronized.touch()  # without it, the launcher would take them for the job's deletions
+        pids = processes.descendants_of(os.getppid())
+        written = {file for pid in pids for file in processes.written_files_of(pid)}
+        for path in sorted(paths, key=listing.sort_key, reverse=True):
+            target = self.root / path
+            with suppress(OSError, ConfigError):
+                self._refuse_link(target.parent)
+                if files.is_real_directory(target):
+                    target.rmdir()
+                elif os.fspath(target) not in written:
+                    files.remove(target)
+        return {path for path in paths if not os.path.lexists(self.root / path)}
 
 
 def _read_chunk(path: Path, offset: int, size: int) -> bytes:
@@ -189,13 +316,14 @@ def _begins_with(path: Path, entry: OutputEntry) -> bool:
     return entry.kind == "file" and all(next(chunks, None) == chunk for chunk in entry.chunks)
 
 
-def _append(staged: Path, target: Path, old: OutputEntry | None) -> bool:
-    """Extend ``target`` if it has only grown. A process that logs to it would not notice a replacement."""
-    if old is None or not _begins_with(staged, old):
+def _append(staged: Path, target: Path, size: int | None) -> bool:
+    """Extend ``target`` if it has only grown from ``size``. A process that logs to it keeps it open."""
+    if size is None or target.is_symlink() or target.stat().st_nlink > 1 or not os.access(target, os.W_OK):
         return False
-    if target.is_symlink() or target.stat().st_nlink > 1 or not os.access(target, os.W_OK):
+    offsets = range(0, size, CUT_BYTES)
+    if any(_read_chunk(staged, offset, size) != _read_chunk(target, offset, size) for offset in offsets):
         return False
     with staged.open("rb") as source, target.open("ab") as file:
-        source.seek(old.size)
+        source.seek(size)
         shutil.copyfileobj(source, file)
     return True

@@ -55,7 +55,7 @@ def _choose(own: Entries, writes: Mapping[str, list[OutputEntry]], path: str) ->
 
 def _check(path: str, entry: OutputEntry) -> None:
     """Refuse a path or a link that could lead out of the directory."""
-    problem = None if not path and entry.kind == "directory" else listing.path_problem(path)
+    problem = None if not path and entry.kind != "link" else listing.path_problem(path)
     if is_reserved_name(path.rpartition("/")[2]):
         problem = "this system does not allow its name"
     if entry.kind == "link" and not listing.is_inner_link(path, entry.target):

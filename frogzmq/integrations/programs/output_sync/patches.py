@@ -3,28 +3,42 @@
 from __future__ import annotations
 
 import atexit
+import errno
 import os
-import re
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial, wraps
 from inspect import signature
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from frogzmq.errors import FrogError
 from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE
 from frogzmq.integrations.programs.imports import Patch, replace_in_torch
+from frogzmq.integrations.programs.job_paths import translating_paths
 
 if TYPE_CHECKING:
     from frogzmq.integrations.programs.output_sync.exchange import Synchronizer
 
 Function = Callable[..., Any]
 
+_DECLINED = -(1 << 20)  # outweighs all other ranks in a sum
 
-def _job_directory() -> Path:
-    from frogzmq.fabric.config import WORKER_JOB_VARIABLE
 
-    return Path(os.environ[WORKER_JOB_VARIABLE])
+class _Declined(Exception):
+    """Another rank has called this barrier in a way that cannot synchronize."""
+
+
+def _count(group: Any, value: int) -> tuple[Any, Any]:
+    """Begin to add up a value over the ranks. Return the tensor and the operation."""
+    import torch
+    import torch.distributed as dist
+
+    with torch.inference_mode(False):  # Gloo's threads cannot write to an inference tensor
+        count = torch.tensor([value], device=dist.distributed_c10d._get_object_coll_device(group))
+        return count, dist.all_reduce(count, group=group, async_op=True)
 
 
 def _gather(group: Any, text: str) -> list[str]:
@@ -32,103 +46,192 @@ def _gather(group: Any, text: str) -> list[str]:
     import torch
     import torch.distributed as dist
 
-    count = torch.tensor([int(bool(text))], device=dist.distributed_c10d._get_object_coll_device(group))
-    dist.all_reduce(count, group=group)
+    count, work = _count(group, int(bool(text)))
+    work.wait()
+    if count.item() < 0:
+        raise _Declined
     pairs = [(0, "")] * dist.get_world_size()
     if count.item():
-        dist.all_gather_object(pairs, (dist.get_rank(), text), group)
+        with torch.inference_mode(False):
+            dist.all_gather_object(pairs, (dist.get_rank(), text), group)
     return [text for _, text in sorted(pairs)]
 
 
-@cache
-def _synchronizer(rank: int, size: int) -> Synchronizer:
+def _own_device(group: Any, device_ids: list[int] | None) -> AbstractContextManager[object]:
+    """NCCL needs another GPU for each rank, also in a program that never calls ``set_device``."""
+    import torch
+    import torch.distributed as dist
+
+    if torch.device(dist.distributed_c10d._get_object_coll_device(group)).type != "cuda":
+        return nullcontext()
+    if device_ids:
+        return torch.cuda.device(device_ids[0])
+    local_rank = int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count()
+    return torch.cuda.device(
+        (group or dist.group.WORLD).bound_device_id or torch.cuda.current_device() or local_rank
+    )
+
+
+_synchronizers: dict[tuple[int, int], Synchronizer] = {}  # by rank and world size
+
+
+def _synchronizer(group: Any) -> Synchronizer:
+    """Return this rank's part. The first call is a collective."""
+    import torch.distributed as dist
+
     from frogzmq.base.types import PeerId
     from frogzmq.fabric.client.store import StoreClient
+    from frogzmq.fabric.config import WORKER_JOB_VARIABLE
     from frogzmq.fabric.store.disk import Store
     from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
     from frogzmq.integrations.programs.output_sync.exchange import Synchronizer
 
-    client, store = StoreClient(), Store.of_peer()
-    atexit.register(client.close)
-    atexit.register(store.close)
-    directory = SyncedDirectory(_job_directory(), os.environ[SYNC_OUTPUT_VARIABLE], store)
-    return Synchronizer(directory, client, list(map(PeerId, _gather(None, client.peer))), rank)
+    position = dist.get_rank(), dist.get_world_size()
+    if position not in _synchronizers:
+        client, store = StoreClient(), Store.of_peer()
+        atexit.register(client.close)
+        atexit.register(store.close)
+        peers = list(map(PeerId, _gather(group, client.peer)))
+        job = Path(os.environ[WORKER_JOB_VARIABLE])
+        directory = SyncedDirectory(job, os.environ[SYNC_OUTPUT_VARIABLE], store)
+        _synchronizers[position] = Synchronizer(directory, client, peers, dist.get_rank())
+    return _synchronizers[position]
 
 
-def _blocks_all_ranks(group: Any) -> bool:
+def _synchronize(group: Any, device_ids: list[int] | None = None) -> None:
+    with _own_device(group, device_ids), suppress(_Declined):
+        synchronizer = _synchronizer(group)
+        synchronizer.run(partial(_gather, group))
+        if synchronizer.outdated:
+            _explain_missing_files(synchronizer)
+
+
+@cache
+def _explain_missing_files(synchronizer: Synchronizer) -> None:
+    """Give the cause if this process opens a file that has not arrived."""
+
+    def check(event: str, args: tuple[Any, ...]) -> None:
+        if event == "open" and not isinstance(args[0], int) and not args[2] & os.O_CREAT:
+            path = os.path.abspath(os.fsdecode(args[0]))
+            if path in synchronizer.outdated and not os.path.lexists(path):
+                cause = f"Another machine has written this file. {synchronizer.problem} No such file here"
+                raise FileNotFoundError(errno.ENOENT, cause, os.fspath(args[0]))
+
+    sys.addaudithook(check)
+
+
+def _has_all_ranks(group: Any) -> bool:
     import torch.distributed as dist
 
-    # `async_save` runs in another thread, or in another process, while the program keeps writing.
-    if threading.current_thread() is not threading.main_thread() or SYNC_OUTPUT_VARIABLE not in os.environ:
+    if SYNC_OUTPUT_VARIABLE not in os.environ or not dist.is_initialized():
         return False
-    if not threading.main_thread().is_alive():  # an exit handler can start no threads
-        return False
-    return dist.is_initialized() and 1 < dist.get_world_size(group) == dist.get_world_size()
+    return 1 < dist.get_world_size(group) == dist.get_world_size() and dist.get_backend(group) != "fake"
 
 
-def _synchronizing(stock: Function, *, is_save: bool = False) -> Function:
-    """Wrap a function that returns once all ranks of its group have finished writing."""
-    import torch.distributed as dist
+def _stops_program() -> bool:
+    """Return False in a thread, as of ``async_save``, and in an exit handler, which can start no threads."""
+    return threading.current_thread() is threading.main_thread() and threading.main_thread().is_alive()
 
+
+def _synchronizing_barrier(stock: Function) -> Function:
     parameters = signature(stock)
 
     @wraps(stock)
     def call(*args: Any, **kwargs: Any) -> Any:
         arguments = parameters.bind(*args, **kwargs).arguments
-        group = arguments.get("process_group" if is_save else "group")
-        if arguments.get("async_op") or arguments.get("no_dist") or not _blocks_all_ranks(group):
-            return stock(*args, **kwargs)
-        position = dist.get_rank(), dist.get_world_size()
-        if is_save:
-            _synchronizer(*position).mark_incomplete(True)
+        group, device_ids = arguments.get("group"), arguments.get("device_ids")
         result = stock(*args, **kwargs)
-        if is_save:
-            _synchronizer(*position).mark_incomplete(False)
-        _synchronizer(*position).run(partial(_gather, group))
+        if not _has_all_ranks(group):
+            return result
+        if _stops_program() and not arguments.get("async_op"):
+            _synchronize(group, device_ids)
+            return result
+        # Other ranks may have called the same barrier plainly, and now wait for this one in `_gather`.
+        with _own_device(group, device_ids):
+            _, work = _count(group, _DECLINED)
+        if result is not None:
+            return _JointWork(result, work)
+        work.wait()
+        return None
+
+    return call
+
+
+class _JointWork:
+    """An asynchronous barrier, and the all-reduce that follows it."""
+
+    def __init__(self, barrier: Any, count: Any) -> None:
+        self._barrier = barrier
+        self._count = count
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._barrier, name)
+
+    def wait(self, *args: Any, **kwargs: Any) -> Any:
+        self._count.wait(*args, **kwargs)
+        return self._barrier.wait(*args, **kwargs)
+
+
+def _synchronizing_save(stock: Function) -> Function:
+    parameters = signature(stock)
+
+    @wraps(stock)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        arguments = parameters.bind(*args, **kwargs).arguments
+        group, writer = arguments.get("process_group"), arguments["storage_writer"]
+        if arguments.get("no_dist") or not _stops_program() or not _has_all_ranks(group):
+            return stock(*args, **kwargs)
+        with _own_device(group, None):
+            synchronizer = _synchronizer(group)
+        synchronizer.mark_incomplete(True)
+        with (
+            _sharing_shards(writer, group)
+            if getattr(writer, "enable_consolidation", False)
+            else nullcontext()
+        ):
+            result = stock(*args, **kwargs)
+        synchronizer.mark_incomplete(False)
+        _synchronize(group)
         return result
 
     return call
 
 
-def _as_local_path(item: Any) -> Any:
-    """Translate an absolute path into another worker's working directory. Anything else stays as it is."""
-    from frogzmq.fabric.config import JOB_WORK_DIRECTORY
+@contextmanager
+def _sharing_shards(writer: Any, group: Any) -> Iterator[None]:
+    """Synchronize during a save whose first rank joins all ranks' files before it returns."""
+    stock, stock_finish = writer.write_data, writer.finish
 
-    job = _job_directory()
-    pattern = rf"(?:\w:)?/.*/{job.name}/{JOB_WORK_DIRECTORY}(/.*|)"
-    if isinstance(item, str | PurePath) and (match := re.fullmatch(pattern, str(item).replace("\\", "/"))):
-        return type(item)(os.path.realpath(job / JOB_WORK_DIRECTORY) + match[1].replace("/", os.sep))
-    return item
+    def write_data(*args: Any, **kwargs: Any) -> Any:
+        try:
+            (future := stock(*args, **kwargs)).wait()
+            return future
+        finally:  # the other ranks learn of an error only later
+            _count(group, 0)[1].wait()
+            _synchronize(group)
 
+    def finish(*args: Any, **kwargs: Any) -> Any:
+        if problem := _synchronizer(group).problem:
+            raise FrogError(f"{problem} The consolidated checkpoint would lack the other machines' shards.")
+        return stock_finish(*args, **kwargs)
 
-def _translating_paths(broadcast: Function) -> Function:
-    @wraps(broadcast)
-    def call(object_list: list[Any], *args: Any, **kwargs: Any) -> None:
-        broadcast(object_list, *args, **kwargs)
-        object_list[:] = map(_as_local_path, object_list)
-
-    return call
-
-
-def _patch_lightning(module: Any) -> None:
-    """Translate the path of the best model, which a checkpoint has from rank 0."""
-    stock = module.ModelCheckpoint.load_state_dict
-
-    def load_state_dict(callback: Any, state_dict: dict[str, Any]) -> None:
-        stock(callback, state_dict)
-        callback.best_model_path = _as_local_path(callback.best_model_path)
-
-    module.ModelCheckpoint.load_state_dict = load_state_dict
+    writer.write_data, writer.finish = write_data, finish
+    try:
+        yield
+    finally:
+        del writer.write_data, writer.finish
 
 
 def _patch_torch(torch: Any) -> None:
-    replace_in_torch("barrier", _synchronizing)
-    replace_in_torch("monitored_barrier", _synchronizing)
-    replace_in_torch("broadcast_object_list", _translating_paths)
+    if not torch.distributed.is_available():
+        return
+    replace_in_torch("barrier", _synchronizing_barrier)
+    replace_in_torch("monitored_barrier", _synchronizing_barrier)
+    replace_in_torch("broadcast_object_list", translating_paths)
 
 
 def _patch_save(module: Any) -> None:
-    module._save_state_dict = _synchronizing(module._save_state_dict, is_save=True)
+    module._save_state_dict = _synchronizing_save(module._save_state_dict)
 
 
 def _exempt_background_process(module: Any) -> None:
@@ -146,6 +249,4 @@ PATCHES: dict[str, Patch] = {
     "torch": _patch_torch,
     "torch.distributed.checkpoint.state_dict_saver": _patch_save,
     "torch.distributed.checkpoint._async_process_executor": _exempt_background_process,
-    "lightning.pytorch.callbacks.model_checkpoint": _patch_lightning,
-    "pytorch_lightning.callbacks.model_checkpoint": _patch_lightning,
 }
