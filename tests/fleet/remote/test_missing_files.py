@@ -108,6 +108,7 @@ def test_a_missing_directory_is_to_be_created(root, path, output, directory):
     "output",
     [
         f"[1] {MISSING}'./out/best.pt'",
+        f"[1] {MISSING}'out/a.pt'\n[0] frogzmq.backend.errors.RankLost: rank 1 failed: {MISSING}'out/a.pt'",
         f"[1] FileNotFoundError: Checkpoint file not found: /s/worker/jobs/{'a' * 12}/work/out/a.ckpt",
         "[1] OSError: Error no file named model.safetensors found in directory out/final.",
         "[1] ValueError: Can't find a valid checkpoint at out/checkpoint-10",

@@ -27,7 +27,7 @@ _MODULE = re.compile(r"No module named '?([\w.]+)|cannot import name '(\w+)' fro
 _QUOTED = re.compile(r"""'([^']+)'|"([^"]+)\"|`([^`]+)`""")
 _JOB_DIRECTORY = re.compile(r".*/(?:jobs/[0-9a-f]{12,32}|homes/[^/]+)/work/")
 _NO_DIRECTORY = re.compile(r"Parent directory (.+) does not exist|non-existent directory: '(.+)'")
-_FIRST_RANK = re.compile(r"\[ *0\] ")
+_FIRST_RANK = re.compile(r"\[ *0\] (?!.*RankLost)")  # That error quotes another rank's.
 
 
 def explain_failure(project: ProjectRecord, output: str) -> list[str]:
