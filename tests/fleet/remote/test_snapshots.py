@@ -10,7 +10,7 @@ import pytest
 from support.storage.stores import read_tree, write_tree
 
 from frogzmq.errors import WireError
-from frogzmq.fabric.store.checkout import extract
+from frogzmq.fabric.store.checkout import checkout
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.importing import add_bytes, add_path
 from frogzmq.fabric.store.scanning import Scope, scan
@@ -50,7 +50,7 @@ def read_forged(store, source, data):
 
 
 def check_out(store, snapshot, target, **options):
-    extract(store, snapshot.content, target)
+    checkout(store, snapshot.content, target, keep_chunks=True)
     return Tree.read(store, snapshot).apply(target, **options)
 
 
@@ -67,7 +67,7 @@ def test_the_content_digest_is_the_stores_and_ignores_times_and_modes(store, sou
 def test_the_format_is_pinned(store, source, tmp_path):
     (source / "latest").symlink_to("run")
     set_attributes(source)
-    extract(store, add(store, source).attributes, tmp_path / "attributes")
+    checkout(store, add(store, source).attributes, tmp_path / "attributes")
     assert (tmp_path / "attributes").read_bytes() == HEADER + RECORDS + b'{"latest": "run"}'
 
 
@@ -137,13 +137,3 @@ def test_targets_are_copied_where_links_cannot_be_created(store, source, tmp_pat
     assert check_out(store, add(store, source, links=links), tmp_path / "target") == ["dangling", "run/up"]
     copies = ["run/model", "latest/model", "last", "best"]
     assert read_tree(tmp_path / "target") == dict.fromkeys(copies, b"weights")
-
-
-def test_changes_are_found_at_their_outermost_path(store, source):
-    (source / "latest").symlink_to("run")
-    tree = Tree.read(store, add(store, source))
-    assert list(tree.changes(os.fspath(source))) == []
-    write_tree(source, {"run/model": b"WEIGHTS", "cache/a/b": b""})
-    (source / "latest").unlink()
-    (source / "latest").symlink_to("cache")
-    assert sorted(tree.changes(os.fspath(source))) == ["cache", "latest", "run/model"]

@@ -59,24 +59,22 @@ class FakeWorkspace:
         self._world = world
         self._spec = spec
 
-    def prepare(
-        self, launcher: str, *, has_run: bool, devices: Sequence[int], resumes: str
-    ) -> SimpleNamespace:
+    def prepare(self, record: Any) -> SimpleNamespace:
         if not self.cancel.is_set():
-            self._world.on_prepare(self._world.current, self._spec, devices)
+            self._world.on_prepare(self._world.current, self._spec, record.devices)
             self.has_files = True
         return SimpleNamespace(python="python")
 
     def explain_failure(self):
         pass
 
-    def collect(self, *, has_run: bool) -> str:
-        return ""
+    def collect(self, *, has_run: bool) -> tuple[str, int]:
+        return "", 0
 
-    def delete_files(self) -> None:
+    def delete_files(self, **_: bool) -> None:
         pass
 
-    delete_other_files = delete_files
+    trim = delete_files
 
 
 class Machine(VirtualWorker):
@@ -211,11 +209,12 @@ class QueueWorld(World):
             (storage, "space", SimpleNamespace(measure=self._measure_disk)),
             (storage, "Usage", SimpleNamespace(measure=lambda *_: "")),
             (storage, "KEPT_JOBS", 1),
-            (storage.Storage, "max_content_bytes", lambda _: None),
+            (storage.Storage, "cached_bytes", lambda _: 0),
+            (storage.Storage, "stored_bytes", lambda _: 0),
             (
                 queued_files.QueuedFiles,
                 "_fetch",
-                lambda _, needs, *__, **___: self.on_download(self.current, needs.content),
+                lambda _, needs, digest, item: self.on_download(self.current, [digest]),
             ),
             (driver, "write_atomic", self._write_queue),
             (discovery, "open_instruction", self._open_instruction),

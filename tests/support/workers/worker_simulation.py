@@ -23,13 +23,14 @@ from support.storage.stores import write_tree
 from support.workers.virtual_workers import Launcher, VirtualWorker, World
 
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.wire import launch
 from frogzmq.fabric.wire.launch import JobSpec, JobState, JobStatus, Share
 from frogzmq.fleet.remote.worker import storage
 from frogzmq.fleet.remote.worker.records import NAME_CHARS
 
 KEPT_JOBS = 2
-CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "return_to_cache", "take", "accept")
+CRASH_SITES = ("_remove", "_trim", "save", "copy_linked_files", "leave_home", "_fill_home", "accept")
 """Functions of the worker. A crash can happen anywhere, but those are counted and aimed at."""
 
 
@@ -76,9 +77,10 @@ class Model:
 
     def check_results(self, machine: VirtualWorker) -> None:
         for job_id, run in self.unfetched(machine).items():
-            root = f"{machine.directory}/jobs/{job_id[:NAME_CHARS]}/work"
+            directory = machine.directory / "jobs" / job_id[:NAME_CHARS]
+            root = job_files_dir(directory)
             for name, data in run.files.items():
-                found = _read(f"{root}/out/{name}")
+                found = _read(f"{directory}/work/out/{name}") or _read(f"{root}/out/{name}")
                 if found is None and name in run.targets and not _has_ended(machine, job_id):
                     found = _read(f"{root}/{run.targets[name]}")  # the link is being replaced by a copy
                 assert found == data, f"The unfetched result {name} of {job_id} on {machine.name} is lost."

@@ -52,7 +52,7 @@ def prepare(resources, positions, *, is_canceled=False, **fields):
     if is_canceled:
         job.cancel.set()
     try:
-        return job.prepare("a" * 16, has_run=False, devices=positions)
+        return job.prepare(Mock(order=Mock(sender="a" * 40), starts=1, devices=positions))
     finally:
         job.collect(has_run=False)
 

@@ -88,7 +88,7 @@ def project(tmp_path):
 
 @pytest.fixture
 def written(project, monkeypatch):
-    """The number of bytes that the worker has written into each file of a home."""
+    """The sizes of the worker's writes into its homes."""
     counts = []
 
     def write_at(fd, data, offset, real=files.write_at):
@@ -318,6 +318,7 @@ def test_a_job_keeps_its_home_and_its_changes_across_a_restart(project):
     assert describe(project.machine.processes.root) == before
 
 
+@pytest.mark.integration
 def test_a_crash_while_a_job_leaves_its_home_loses_nothing(project):
     machine, others = project.machine, {"data/part/b.txt": b"changed", "data/c": b"c", "new/d": b"d"}
     for count in itertools.count():
@@ -337,6 +338,7 @@ def test_a_crash_while_a_job_leaves_its_home_loses_nothing(project):
     assert count > 5
 
 
+@pytest.mark.integration
 def test_a_crash_during_an_update_is_repaired_by_the_next_job(project):
     machine = project.machine
     for count in itertools.count():

@@ -9,7 +9,7 @@ from support.storage.stores import read_tree, write_tree
 from support.workers.virtual_workers import World
 
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.wire.launch import FilesRequest, Results, Share
+from frogzmq.fabric.wire.launch import FetchedRequest, FilesRequest, Results, Share
 from frogzmq.fleet.remote.worker.outputs import Outputs
 
 BAD_NAME = os.fsdecode(b"bad\xff")
@@ -29,7 +29,7 @@ def write(root, files, links):
 
 
 def run(world, files, links, *, fills_disk=False, **fields):
-    """Return the finished job, and its working directory."""
+    """Return the finished job, and where its files are."""
     [machine] = world.workers
     spec = world.launch(machine, world.spec([machine], **fields))
     machine.settle()
@@ -39,7 +39,7 @@ def run(world, files, links, *, fills_disk=False, **fields):
     machine.processes.exit(0)
     machine.settle()
     machine.disk.free_bytes = None
-    return spec, root
+    return spec, machine.job_dir(spec) / "work"
 
 
 def test_inner_links_stay_and_the_others_are_copied(world, tmp_path):
@@ -50,10 +50,9 @@ def test_inner_links_stay_and_the_others_are_copied(world, tmp_path):
     links |= {"out/vocabulary": "../data/vocabulary", "out/config": outside / "config"}
     files = {"out/step-2/model": b"2", "runs/1/model": b"1", "train.log": b"log"}
     shares = [Share(name="data", digest=data.content, attributes=data.attributes)]
-    spec, root = run(world, files, links, shares=shares)
+    spec, _ = run(world, files, links, shares=shares)
     (outside / "config").unlink()
     machine.clean()
-    assert os.listdir(root) == ["out"]
     expected = {"step-2/model": b"2", "best/model": b"1", "logs/train": b"log"}
     assert world.fetch(machine, spec) == expected | {"vocabulary": b"words", "config": b"config"}
     fetched = tmp_path / "fetched"
@@ -67,6 +66,7 @@ def test_inner_links_stay_and_the_others_are_copied(world, tmp_path):
     ("files", "links", "fills_disk"),
     [
         ({"runs/3/model": b"3"}, {"out": "runs/3"}, False),
+        ({"runs/3/model": b"3"}, {"out": "runs/3"}, True),
         (
             {"runs/3/model": b"3"},
             {"out": "links/latest", "links/latest": "../alias/3", "alias": "runs"},
@@ -75,15 +75,13 @@ def test_inner_links_stay_and_the_others_are_copied(world, tmp_path):
         ({"runs/3/model": b"3"}, {"out/model": "../runs/latest/model", "runs/latest": "3"}, True),
         ({"out/real": b"3"}, {"out/model": "../latest", "latest": "out/real"}, False),
     ],
-    ids=["output", "chain", "not copied", "out and back"],
+    ids=["output", "output on a full disk", "chain", "not copied", "out and back"],
 )
-def test_trimming_keeps_whatever_the_results_need(world, files, links, fills_disk):
+def test_cleaning_keeps_whatever_the_results_need(world, files, links, fills_disk):
     [machine] = world.workers
-    spec, root = run(world, files | {"runs/2/model": b"2"}, links, fills_disk=fills_disk)
+    spec, _ = run(world, files, links, fills_disk=fills_disk)
     machine.clean()
     assert world.fetch(machine, spec)["model"] == b"3"
-    assert not (root / "runs/2").exists()
-    assert not (root / "train.py").exists()
 
 
 def test_an_output_directory_that_leads_outside_is_refused_and_left_alone(world, tmp_path):
@@ -102,11 +100,10 @@ def test_a_crash_while_links_are_copied_loses_nothing(world, tmp_path):
     for count in itertools.count():
         root, staging = tmp_path / str(count) / "work", tmp_path / str(count) / "copies"
         write(root, {"runs/a": b"a", "runs/b/c": b"c"}, {"out/x/file": "../../runs/a", "out/all": "../runs"})
-        outputs = Outputs(root, world.spec([]), world.store)
+        outputs = Outputs(root.parent, world.spec([]), world.store)
         has_crashed = crashes(lambda: outputs.copy_linked_files(staging, print), count)  # noqa: B023
         outputs.copy_linked_files(staging, print)
-        outputs.delete_others()
-        assert (os.listdir(root.parent), os.listdir(root)) == (["work"], ["out"])
+        assert os.listdir(root.parent) == ["work"]
         assert read_tree(root / "out") == {"x/file": b"a", "all/a": b"a", "all/b/c": b"c"}
         if not has_crashed:
             break
@@ -133,9 +130,11 @@ def test_other_files_are_summarized_and_can_be_fetched(world):
     [machine] = world.workers
     others = {"runs/a": bytes(2048), "runs/b/c": bytes(1024), "notes.txt": b"12345"}
     ignored = {"out/model": b"1", "__pycache__/a.pyc": b"1", "env/pyvenv.cfg": b"1", BAD_NAME: b"1"}
+    ignored |= {".pytest_cache/CACHEDIR.TAG": b"1"}
     spec, _ = run(world, others | ignored, {"outside": world.directory / "project"})
     assert machine.status(spec).other_files == "runs/ (2 files, 3.0 KiB), notes.txt (5 B)"
     assert world.fetch(machine, spec, other_files=True) == others
+    machine.handle(world.launchers[0], FetchedRequest(id=spec.id, is_complete=True, other_files=True))
     machine.clean()
     assert machine.status(spec).other_files == ""
     with pytest.raises(ConfigError, match="no such files"):

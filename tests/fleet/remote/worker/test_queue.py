@@ -151,7 +151,7 @@ def test_the_next_attempt_finds_the_output_only_of_an_interrupted_one(world, is_
     poll(b, times=3)
     (b.processes.root / "out/shipped").unlink()
     write_tree(b.processes.root, {"out/checkpoint": b"step 7", "scratch": b""})
-    (b.processes.root.parent / "metrics.json").write_text(launch.JobMetrics(step=7).model_dump_json())
+    (b.job_dir(b.processes.spec) / "metrics.json").write_text(launch.JobMetrics(step=7).model_dump_json())
     if is_interrupted:
         b.restart()
     else:

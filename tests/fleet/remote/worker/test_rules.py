@@ -129,7 +129,7 @@ def test_the_log_keeps_its_end_and_its_offsets_across_restarts(tmp_path):
 
 @pytest.mark.integration
 def test_the_cache_evicts_the_least_recently_used_checkout_that_is_not_in_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkouts, "MAX_CACHED", 3)
+    monkeypatch.setattr("frogzmq.fleet.remote.worker.cache.MAX_CACHED", 3)
     with Store(tmp_path / "store") as store:
         cache = checkouts.CheckoutCache(tmp_path / "cache", store)
         downloader = Downloader(store, tmp_path, {}, "", [], threading.Event(), Mock(), Mock())

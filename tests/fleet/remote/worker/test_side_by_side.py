@@ -11,7 +11,8 @@ from support.running.waiting import DEADLINE_S
 from support.storage.stores import read_tree, write_tree
 from support.team.fake_members import connected_peers
 
-from frogzmq.fabric.config import job_files_dir
+from frogzmq.fabric.config import job_files_dir, state_dir
+from frogzmq.fabric.keys.keys import load_or_create
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.scanning import Scope, scan
 from frogzmq.fabric.wire.launch import JobSpec, Share
@@ -60,15 +61,18 @@ def test_jobs_that_download_the_same_files_at_once_each_get_them(tmp_path_factor
             workers=[],
         )
         resources = Resources(tmp_path / "worker", worker.runtime_dir, os.environ)
-        directories = [resources.directory / f"job-{number}" for number in range(JOBS)]
+        directories = [resources.directory / "jobs" / str(number) for number in range(JOBS)]
+        for directory in directories:
+            directory.mkdir(parents=True)
         notes = []
         jobs = [Workspace(each, spec, resources, notes.append, Mock()) for each in directories]
-        launcher = laptop.peek()["me"]["peer"]
+        order = Mock(sender=load_or_create(state_dir(laptop.runtime_dir)).public)
+        record = Mock(order=order, starts=0, devices=[], follows="", resumes="")
         with resources.store, ThreadPoolExecutor(JOBS) as pool:
-            list(pool.map(lambda job: job.prepare(launcher, has_run=False), jobs))
+            list(pool.map(lambda job: job.prepare(record), jobs))
             for each in directories:
                 assert read_tree(job_files_dir(each) / "data") == data
             list(pool.map(lambda job: job.collect(has_run=False), jobs))
-            assert [read_tree(job_files_dir(each)) for each in directories] == [PROJECT] * JOBS
+            assert len(list(resources.homes.directory.iterdir())) == JOBS
             assert resources.store.check(shared.content, read=True)
     assert notes == []

@@ -44,6 +44,13 @@ def start(world, machine, **fields):
     return spec
 
 
+def run_job(world, machine, **fields):
+    """Run a job whose other files are fetched."""
+    spec = world.run_job(machine, WRITTEN, **fields)
+    machine.handle(world.launchers[0], launch.FetchedRequest(id=spec.id, is_complete=True, other_files=True))
+    return spec
+
+
 def end_on_a_full_disk(world, machine):
     spec = start(world, machine)
     (machine.processes.root / "out").mkdir()
@@ -56,9 +63,9 @@ def end_on_a_full_disk(world, machine):
 
 
 def test_of_older_jobs_only_unfetched_results_remain(world, machine):
-    unfetched, partly, fetched = (world.run_job(machine, WRITTEN) for _ in range(3))
-    plain = world.run_job(machine, WRITTEN, output="")
-    recent = [world.run_job(machine, WRITTEN) for _ in range(2)]
+    unfetched, partly, fetched = (run_job(world, machine) for _ in range(3))
+    plain = run_job(world, machine, output="")
+    recent = [run_job(world, machine) for _ in range(2)]
     world.confirm(machine, partly, is_complete=False)
     for spec in (fetched, *recent):
         world.confirm(machine, spec)
@@ -69,7 +76,6 @@ def test_of_older_jobs_only_unfetched_results_remain(world, machine):
         partly.id: (Results.PARTLY_FETCHED, ""),
         **{spec.id: (Results.FETCHED, "notes.txt (5 B)") for spec in recent},
     }
-    assert os.listdir(machine.job_dir(unfetched) / "work") == ["out"]
     assert world.fetch(machine, unfetched) == world.fetch(machine, partly) == RESULTS
     world.confirm(machine, unfetched)
     machine.maintain()
@@ -90,7 +96,7 @@ def test_a_confirmation_before_the_end_does_not_count(world, machine):
 
 
 def test_results_stay_fetched_while_their_job_is_being_deleted(world, machine):
-    spec = world.run_job(machine, WRITTEN)
+    spec = run_job(world, machine)
     world.confirm(machine, spec)
     machine.worker.storage.jobs[spec.id].workspace.delete_files()  # the record is deleted afterward
     assert machine.status(spec).results is Results.FETCHED
@@ -100,7 +106,7 @@ def test_results_stay_fetched_while_their_job_is_being_deleted(world, machine):
 
 def test_a_crash_while_deleting_leaves_all_results_or_none(world, machine):
     for count in itertools.count():
-        spec = world.run_job(machine, WRITTEN)
+        spec = run_job(world, machine)
         machine.disk.crash_after = count
         with suppress(PeerUnreachable):
             machine.clean([spec.id])
@@ -127,7 +133,7 @@ def test_a_job_whose_first_acceptance_crashed_is_not_deleted_as_a_leftover(world
 
 
 def test_a_job_with_an_unreadable_record_is_kept_and_does_not_run_again(world, machine):
-    spec = world.run_job(machine, WRITTEN)
+    spec = run_job(world, machine)
     (machine.job_dir(spec) / "job.json").write_text("{")
     machine.restart()
     machine.clean()
@@ -142,7 +148,7 @@ def test_a_full_disk_refuses_jobs_and_says_what_is_using_it(world, machine):
     machine.disk.free_bytes = 0
     text = status_of(world, machine).no_space
     assert "of a is full (0 B free" in text
-    assert f"3.0 MiB for unfetched results ({large.full_name}), 1.0 MiB for other files and logs" in text
+    assert f"4.0 MiB for unfetched results ({large.full_name})" in text
     assert "`frogzmq worker clean`" in text
     spec = world.spec([machine])
     with pytest.raises(ConfigError) as refusal:
@@ -154,8 +160,8 @@ def test_a_full_disk_refuses_jobs_and_says_what_is_using_it(world, machine):
 
 def test_too_many_unfetched_jobs_refuse_the_next(world, machine, monkeypatch):
     monkeypatch.setattr(limits, "UNFETCHED_JOBS", 3)
-    first, *_ = (world.run_job(machine, WRITTEN) for _ in range(3))
-    with pytest.raises(ConfigError, match="keeps 3 jobs for their unfetched results"):
+    first, *_ = (run_job(world, machine) for _ in range(3))
+    with pytest.raises(ConfigError, match="keeps 3 jobs for their unfetched files"):
         start(world, machine)
     world.confirm(machine, first)
     machine.maintain()
@@ -213,7 +219,7 @@ def test_all_jobs_are_listed_in_several_replies(world, machine, monkeypatch):
 def test_cleaning_keeps_unfetched_results_and_what_the_current_job_uses(world, machine, tmp_path, is_running):
     old, new = (world.add(name, {"samples": name.encode()}) for name in ("old", "new"))
     old_data, new_data = ([Share(name="data", digest=each.content)] for each in (old, new))
-    unfetched, named, fetched = (world.run_job(machine, WRITTEN, shares=old_data) for _ in range(3))
+    unfetched, named, fetched = (run_job(world, machine, shares=old_data, project_id="1") for _ in range(3))
     world.confirm(machine, fetched)
     current = start(world, machine, shares=new_data)
     own = add_path(machine.store, tmp_path / "project/train.py", copy=True).digest
@@ -221,7 +227,7 @@ def test_cleaning_keeps_unfetched_results_and_what_the_current_job_uses(world, m
         machine.kill()
     machine.clean([named.id, current.id])
     assert set(machine.directory.glob("jobs/*")) == {machine.job_dir(unfetched), machine.job_dir(current)}
-    assert [path.name[:12] for path in machine.directory.glob("checkouts/*")] == [new.content[:12]]
+    assert [path.read_bytes() for path in machine.directory.glob("homes/*/work/data/*")] == [b"new"]
     assert {entry.digest for entry in machine.store.entries()} == {own, *current.digests}
     assert (machine.processes is not None) == is_running
     machine.restart()
@@ -252,9 +258,7 @@ def test_only_the_owner_can_clean(world, machine):
 
 
 def test_only_an_unambiguous_name_of_an_ended_job_selects_it(world, machine):
-    first, second = (
-        world.run_job(machine, WRITTEN, id=f"abcdef{digit * 26}", name=f"job{digit}") for digit in "12"
-    )
+    first, second = (run_job(world, machine, id=f"abcdef{digit * 26}", name=f"job{digit}") for digit in "12")
     running = start(world, machine)
     assert sorted(find_ended_jobs(machine.directory, None)) == [first.id, second.id]
     assert find_ended_jobs(machine.directory, []) == []

@@ -39,14 +39,13 @@ def shares(world, name, size=2 * MIB):
 
 
 def cached(machine):
-    return {path.name for path in machine.directory.glob("checkouts/*/content/*")}
+    return {path.name for path in machine.directory.glob("homes/*/work/data/*")}
 
 
 def fill_cache(world, machine):
     for age, name in enumerate(("old", "recent")):
-        data = shares(world, name)
-        world.run_job(machine, {}, shares=data)
-        os.utime(next(machine.directory.glob(f"checkouts/{data[0].digest[:12]}-*")), (age, age))
+        world.run_job(machine, {}, shares=shares(world, name), project_id=str(age))
+        os.utime(next(machine.directory.glob(f"homes/*/work/data/{name}")).parents[2], (age, age))
 
 
 def start(world, machine, **fields):

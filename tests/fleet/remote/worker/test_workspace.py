@@ -16,6 +16,7 @@ from frogzmq.fleet.remote.worker.usage import size_on_disk
 from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
 
 LAUNCHER = "a" * 16
+STARTED = Mock(order=Mock(sender="a" * 40), starts=1, devices=[])  # so its files are already there
 SPEC = JobSpec(
     id="1" * 32,
     name="a.py",
@@ -53,7 +54,7 @@ def test_a_failed_accelerator_count_is_logged_and_not_cached(resources, job_dir,
     counts = []
     for _ in range(3):
         workspace = Workspace(job_dir, SPEC, resources, notes.append, Mock())
-        counts.append(workspace.prepare(LAUNCHER, has_run=False).nproc)
+        counts.append(workspace.prepare(STARTED).nproc)
         workspace.collect(has_run=False)
     assert counts == [1, 4, 4]
     assert sum("No driver. Running one process." in note for note in notes) == 1
@@ -80,7 +81,7 @@ def test_spare_space_is_released_only_on_a_full_disk(resources, job_dir, monkeyp
     resources.directory.mkdir()
     monkeypatch.setattr(accelerators, "count", lambda env: 0)
     workspace = Workspace(job_dir, SPEC, resources, Mock(), Mock())
-    workspace.prepare(LAUNCHER, has_run=False)
+    workspace.prepare(STARTED)
     workspace.collect(has_run=False)
     spare_space.release_if_needed(resources.directory)
     assert size_on_disk(resources.directory) >= spare_space.SPARE_BYTES
