@@ -15,7 +15,6 @@ from frogzmq.fabric.store.disk import Store
 from frogzmq.fleet.remote import project
 from frogzmq.fleet.remote.launcher import preflight
 from frogzmq.fleet.remote.launcher.contents import CommandLine, LocalContext, check_contents
-from frogzmq.fleet.remote.launcher.records import DeliveryRecord, Records
 from frogzmq.fleet.remote.launcher.shipping import add_contents
 
 
@@ -49,7 +48,7 @@ def check(root, script="train.py", *, shell=None, store_bytes=1 << 30, **fields)
     notes = []
     env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"} | (shell or {})
     store = Store(root.parent / "store", store_bytes)
-    here = LocalContext(root, env, store, Records(root.parent).result_directories())
+    here = LocalContext(root, env, store)
     return check_contents(CommandLine(script, **fields), here, notes.append), "\n".join(notes)
 
 
@@ -67,15 +66,13 @@ def test_shares_and_output_are_shipped_although_ignored(root):
         ".gitignore",
         "configs",
         "configs/base.toml",
-        "out",
-        "out/model.pt",
         "train.py",
     ]
     assert {share.name: paths(share.listing) for share in found.shares} == {
         "data": ["a.txt"],
         "images": ["1.png"],
     }
-    assert (found.output, found.output_files) == ("out", {"out": ["model.pt"]})
+    assert (found.output, found.outputs[0].paths()) == ("out", ["model.pt"])
     assert found.env == {"TOKEN": "secret", "A": "b=c"}
     assert notes == "../sets/images is outside the working directory. The script finds it as ./images."
 
@@ -108,6 +105,8 @@ def test_a_shared_directory_leaves_out_secrets(root):
         ({"output": ""}, "inside the working directory"),
         ({"output": "../out"}, "inside the working directory"),
         ({"output": "train.py/out"}, "is not a directory"),
+        ({"output": "train.py"}, "is the script"),
+        ({"output": ".frogzmq-other-versions/a"}, "never shipped"),
         ({"env": ["UNSET"]}, "is not set"),
         ({"env": ["=1"]}, "not the name of a variable"),
         ({"arguments": ["\udcff"]}, "not valid UTF-8"),
@@ -216,18 +215,12 @@ def test_ignored_paths_are_named_without_the_clutter_of_tools(root):
     assert check(root, output="out", shares=["data", "configs/meta.pkl"])[0].ignored == ""
 
 
-def test_the_results_of_another_job_get_a_warning(root):
-    write(root, {"runs/first/model.pt": ""})
-    Records(root.parent).save_delivery(root / "runs/first", DeliveryRecord(job="train.py-111111"))
-    assert "add /runs/first/ to .gitignore" in check(root, output="runs/second")[1]
-    assert check(root, output="runs/first")[1] == check(root, shares=["runs/first"])[1] == ""
-
-
 def test_a_link_that_leaves_the_output_directory_gets_a_warning(root):
     (root / "out/latest").symlink_to("model.pt")
     (root / "out/images").symlink_to(root.parent / "sets/images")
     found, notes = check(root, output="out")
-    assert (found.links, found.output_files) == ({"out/latest": "model.pt"}, {"out": ["model.pt", "latest"]})
+    assert found.outputs[0].listing.links == {"latest": "model.pt"}
+    assert found.outputs[0].paths() == ["model.pt", "latest"]
     assert "lead out of out: out/images." in notes
 
 
@@ -326,17 +319,6 @@ def test_a_linked_directory_in_a_share_arrives_without_its_secrets(root, omitted
     (root / "data/self").symlink_to("self")
     write(root, {omitted: ""})
     assert ship(root, shares=["data"]) == {"a.txt", "empty", "train", "train/1.png"}
-
-
-@pytest.mark.parametrize("directory", ["results", "results/plots"])
-def test_an_empty_output_directory_is_shipped(root, directory):
-    (root / directory).mkdir(parents=True)
-    assert directory in ship(root, output="results")
-
-
-def test_the_output_directory_can_be_a_link(root):
-    (root / "results").symlink_to(root.parent / "sets/images")
-    assert "results/1.png" in ship(root, output="results")
 
 
 def test_a_share_never_includes_a_peers_key(root):

@@ -8,7 +8,7 @@ from frogzmq.fabric.wire.launch import JobState, WorkerStatus
 from frogzmq.fleet.remote.launcher.listing import find_job, list_jobs
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause
 from frogzmq.fleet.remote.launcher.outcome import Ending
-from frogzmq.fleet.remote.launcher.placement import Demand, place
+from frogzmq.fleet.remote.launcher.placement import Demand, Sizes, place, place_in_queue
 from frogzmq.fleet.remote.launcher.session import supervisor as rules
 
 _, PREPARING, RUNNING, PAUSED, STOPPING, FINISHED, FAILED, STOPPED = JobState
@@ -190,14 +190,26 @@ def test_among_running_jobs_this_machines_comes_first():
 
 @pytest.mark.parametrize(
     ("fields", "message"),
-    [({"no_space": "The disk is full."}, "The disk is full."), ({"max_content_bytes": 9}, "`store_bytes`")],
+    [
+        ({"no_space": "The disk is full."}, "The disk is full."),
+        ({"max_content_bytes": 9}, "`store_bytes`"),
+        ({"capacity_bytes": 19}, "space for at most 19 B"),
+    ],
 )
 def test_a_worker_without_space_does_not_take_part(fields, message):
     answers = {A: IDLE, B: WorkerStatus(name="", jobs=[], **fields), C: OFFLINE}
-    placement = place(answers, Demand(is_elastic=True, is_named=False, largest_bytes=10), "")
+    placement = place(answers, Demand(is_elastic=True, is_named=False, sizes=Sizes(10, 20)), "")
     assert (placement.accepting, placement.unwilling) == ([A], [B])
     with pytest.raises(ConfigError, match=message):
-        place(answers, Demand(is_elastic=True, is_named=True, largest_bytes=10), "")
+        place(answers, Demand(is_elastic=True, is_named=True, sizes=Sizes(10, 20)), "")
+
+
+def test_only_the_keeper_needs_space_for_the_outputs_of_all_lines():
+    small, large = (WorkerStatus(name="", jobs=[], free_disk_bytes=1, capacity_bytes=n) for n in (20, 90))
+    demand = Demand(is_elastic=False, is_named=True, sizes=Sizes(largest_part=10, largest_job=20, total=90))
+    assert place_in_queue({A: small, B: large}, demand, "", 8)[:2] == (B, [B, A])
+    with pytest.raises(ConfigError, match="needs a worker that stores it"):
+        place_in_queue({A: small}, demand, "", 8)
 
 
 @pytest.mark.parametrize("had_joined", [True, False])

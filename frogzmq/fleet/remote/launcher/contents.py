@@ -56,7 +56,7 @@ class Output(NamedTuple):
 class SweepOutputs(NamedTuple):
     """The outputs of a sweep, which take the place of the command's."""
 
-    all: Sequence[str]  #: The names and the local paths of all its lines.
+    all: Sequence[str]  #: The names in all its lines, and their local paths outside of those.
     shipped: Mapping[int, Output]  #: Those of the lines that are launched, by number.
 
 

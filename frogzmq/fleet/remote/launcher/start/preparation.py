@@ -225,7 +225,8 @@ def _record_output(records: Records, spec: JobSpec, contents: Contents, display:
     if not spec.output:
         return
     output = contents.output_of(spec)
-    records.save_launch(spec.id, contents.root, output.local, output.paths())
+    snapshot = spec.shipped_output.digest + spec.shipped_output.attributes if spec.shipped_output else ""
+    records.save_launch(spec.id, contents.root, output.local, output.paths(), snapshot)
     delivery = records.delivery(contents.root / output.local)
     if not delivery.outdated or not (launch := records.launch(spec.id)):
         return

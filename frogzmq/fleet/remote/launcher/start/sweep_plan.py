@@ -24,6 +24,7 @@ from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.fetching import Fetch
 from frogzmq.fleet.remote.launcher.history import History, Launch
 from frogzmq.fleet.remote.launcher.job import Job
+from frogzmq.fleet.remote.launcher.paths import is_within
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.records import Records
 from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
@@ -86,7 +87,8 @@ class SweepPlan:
             for number, line in self.lines.items()
             if line.output
         }
-        return SweepOutputs(list(dict.fromkeys([*self._all_outputs, *self._local_outputs.values()])), shipped)
+        beside = [path for path in self._local_outputs.values() if not is_within(path, self._all_outputs[0])]
+        return SweepOutputs(list(dict.fromkeys([*self._all_outputs, *beside])), shipped)
 
     @property
     def command(self) -> CommandLine:
