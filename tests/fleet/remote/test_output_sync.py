@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support.running.waiting import DEADLINE_S
+from support.running.waiting import DEADLINE_S, wait_until
 from support.workers.launches import A
 from support.workers.synced_jobs import FixedJob, read, write
 
@@ -108,6 +108,19 @@ def test_a_barrier_without_changes_reads_no_file_and_has_one_exchange(job, monke
     monkeypatch.setattr(directory, "_read_chunk", None)
     job.barrier()
     assert job.exchanges == 1
+
+
+@pytest.mark.parametrize("kind", ["write", "append", "child", "directory", "link", "delete"])
+def test_a_change_is_found_after_barriers_that_have_listed_nothing(job, monkeypatch, kind):
+    job.launch({"kept": "k", "d/x": "1"})
+    with monkeypatch.context() as patch:
+        wait_until(lambda: job.barrier() or all(rank._directory._unchanged[0] for rank in job.ranks[2:]))
+        job.barrier()
+        patch.setattr(directory, "scan", None)
+        job.barrier()
+    change(job.b.out / "d" / "x", kind, "2")
+    job.barrier()
+    assert read(job.a.out) == read(job.b.out)
 
 
 def test_only_changed_chunks_travel_and_old_ones_are_deleted(job):
@@ -279,6 +292,7 @@ def test_a_long_phase_takes_many_short_exchanges(job, monkeypatch):
 
 
 @pytest.mark.linux
+@pytest.mark.integration
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_a_database_keeps_its_locks_and_arrives_once_it_is_closed(job, journal):
     job.launch({"kept": ""})

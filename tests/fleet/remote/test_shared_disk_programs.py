@@ -35,16 +35,47 @@ if __name__ == "__main__":
     if rank in (0, 2):
         barrier(pair)
     barrier(async_op=True).wait()
+    barrier(async_op=True).wait() if rank == 1 else barrier()
     for kind in sys.argv[1:]:
         state, saver = {f"w{rank}": torch.tensor(rank)}, AsyncCheckpointerType(kind)
         dcp.async_save(state, checkpoint_id=out / kind, async_checkpointer_type=saver).result()
     assert len(list(out.glob("rank-*"))) == 2
-    barrier()
+    with torch.inference_mode():
+        barrier()
     for kind in sys.argv[1:]:
         dcp.load(state := {"w1": torch.tensor(0), "w3": torch.tensor(0)}, checkpoint_id=out / kind)
         assert state == {"w1": 1, "w3": 3}
     dist.broadcast_object_list(paths := [out.resolve(), str(Path.cwd()), "/work", 1])
     assert paths == [out.resolve(), str(Path.cwd()), "/work", 1]
+"""
+
+OUTDATED = """
+from pathlib import Path
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+if dist.get_rank() == 0:
+    Path("out/model").write_text("new")
+dist.barrier()
+try:
+    assert Path("out/model").read_text() == "new"
+except FileNotFoundError as error:
+    print(error)
+dist.barrier()
+"""
+
+CONSOLIDATED = """
+from pathlib import Path
+import torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from safetensors.torch import load_file
+from torch.distributed.tensor import Shard, distribute_tensor
+
+dist.init_process_group("gloo")
+weight = distribute_tensor(torch.arange(4), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
+writer = dcp.HuggingFaceStorageWriter("out", save_distributed=True, enable_consolidation=True)
+dcp.save({"weight": weight}, storage_writer=writer)
+print("exported", load_file(next(Path("out").glob("model*.safetensors")))["weight"].tolist())
+dist.destroy_process_group()
 """
 
 FSDP = """
@@ -99,7 +130,7 @@ def hide_other_machines(event, args):
 sys.addaudithook(hide_other_machines)
 """
 
-LIGHTNING = """
+LIGHTNING_MODEL = """
 import lightning as L
 
 class Net(L.LightningModule):
@@ -116,12 +147,29 @@ class Net(L.LightningModule):
         return torch.optim.SGD(self.parameters(), 1.0)
 
 best = L.pytorch.callbacks.ModelCheckpoint("out", monitor="loss")  # It makes the path absolute.
+"""
+
+RESUMED_LIGHTNING = (
+    LIGHTNING_MODEL
+    + """
+last = L.pytorch.callbacks.ModelCheckpoint("out", "last", enable_version_counter=False)
+loader = torch.utils.data.DataLoader([0])
+trainer = L.Trainer(max_epochs=int(sys.argv[1]), callbacks=[best, last], logger=False)
+trainer.fit(Net(), loader, loader, ckpt_path="out/last.ckpt" if os.path.exists("out") else None)
+trainer.test(dataloaders=loader, ckpt_path="best")
+"""
+)
+
+LIGHTNING = (
+    LIGHTNING_MODEL
+    + """
 loader = torch.utils.data.DataLoader([0, 1])
 trainer = L.Trainer(default_root_dir="out", strategy="ddp", num_nodes=2, max_epochs=4, callbacks=best)
 trainer.fit(Net(), loader, loader)
 trainer.validate(dataloaders=loader, ckpt_path="best")
 trainer.test(dataloaders=loader, ckpt_path="best")
 """
+)
 
 TRAINER = """
 from transformers import Trainer, TrainingArguments
@@ -165,7 +213,7 @@ def launch(cluster, tmp_path, monkeypatch):
 @pytest.mark.table("projects", in_ci=["thread"])
 @pytest.mark.parametrize("saver", ["thread", "process"])
 def test_only_blocking_barriers_of_all_ranks_synchronize(cluster, launch, saver):
-    with launch(BARRIERS, "--output out --sync-output --nproc-per-node 2", arguments=[saver]) as command:
+    with launch(BARRIERS, "--output out --nproc-per-node 2", arguments=[saver]) as command:
         text = command.finish()
     assert "warning:" not in text
     assert "Traceback" not in text
@@ -174,15 +222,20 @@ def test_only_blocking_barriers_of_all_ranks_synchronize(cluster, launch, saver)
         wait_until(lambda: not any(entry.pinned for entry in store.entries()))
 
 
-def test_the_option_is_named_for_earlier_results_and_for_a_missing_file(launch):
+def test_a_file_that_cannot_arrive_is_not_read_in_its_outdated_version(launch):
     Path("out").mkdir()
-    Path("out/earlier").touch()
-    with launch("open('out/best.pt')", "--output out") as command:
-        text = command.finish(1)
-    assert "the earlier results in out" in text
-    assert "A rank did not find out/best.pt" in text
-    with launch("open('out/best.pt')", "--output out", on="a") as command:
-        assert "--sync-output" not in command.finish(1)
+    Path("out/model").write_text("old", encoding="utf-8")
+    with launch(OUTDATED, "--output out --queue --retries 1 --nnodes 2") as command:
+        text = command.finish()
+    assert text.count("Training continues") == 1
+    assert "Another machine has written this file" in text
+    assert Path("out/model").read_text("utf-8") == "new"
+
+
+def test_a_save_is_consolidated_after_all_shards_have_arrived(launch):
+    pytest.importorskip("safetensors")
+    with launch(CONSOLIDATED, "--output out") as command:
+        assert command.finish().count("exported [0, 1, 2, 3]") == 2
 
 
 @pytest.mark.parametrize(
@@ -205,10 +258,20 @@ def test_every_rank_tests_the_best_model(launch, library):
     if not find_spec(library):
         pytest.skip(f"{library} is not installed")
     script = PRIVATE_DISK + (LIGHTNING if library == "lightning" else TRAINER)
-    with launch(script, "--output out --sync-output --as-backend") as command:
+    with launch(script, "--output out --as-backend") as command:
         text = command.finish()
     assert text.count("tested 2.0") == 2
     assert "Several machines" not in text
+
+
+@pytest.mark.table("projects")
+def test_lightning_remembers_its_best_model_on_another_worker(launch):
+    pytest.importorskip("lightning")
+    for worker, epochs in (("a", "4"), ("b", "6")):
+        with launch(
+            PRIVATE_DISK + RESUMED_LIGHTNING, "--output out", on=worker, arguments=[epochs]
+        ) as command:
+            assert "tested 2.0" in command.finish()
 
 
 def test_fsdp_loses_a_machine_during_a_save_and_resumes_on_the_others(cluster, launch):
@@ -216,6 +279,6 @@ def test_fsdp_loses_a_machine_during_a_save_and_resumes_on_the_others(cluster, l
     with launch(FSDP, options, on="a,b,c") as command:
         command.expect("in the save", 3)
         cluster.machines[3].stop_worker(signal.SIGKILL)
-        assert "the files of the last synchronization" in command.finish(1)
+        assert "the newest files that are known to be whole" in command.finish(1)
     with launch(FSDP, options) as command:
         assert command.finish().count("matched from step 3") == 2

@@ -69,6 +69,7 @@ def plan_delivery(
         merge.held_back = [choice for choice in merge.held_back if choice.digest != base.get(choice.path)]
         record.snapshot, contents, deletes = files, [], False
     else:
+        delivered = delivered if points else {}  # only a snapshot tells stale copies from changes
         current = [version._replace(rewritten={*version.rewritten, *delivered}) for version in current]
         merge = plan_merge(current, {**base, **delivered}, local)
         record.snapshot, contents = None, [key[:DIGEST_CHARS] for key in versions]

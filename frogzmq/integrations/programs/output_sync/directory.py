@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 
 from frogzmq.base.files import disk_of, write_atomic
@@ -27,7 +28,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import job_files_dir
 from frogzmq.fabric.store import listing
 from frogzmq.fabric.store.disk import Store
-from frogzmq.fabric.store.importing import add_chunks, let_timestamps_settle
+from frogzmq.fabric.store.importing import absolute_path, add_chunks, let_timestamps_settle
 from frogzmq.fabric.store.scanning import Scope, Source, scan
 from frogzmq.fabric.store.spans import FileState
 from frogzmq.fabric.wire.content import CUT_BYTES, ChunkRef, ContentManifest
@@ -43,6 +44,7 @@ THREADS = 5  # one of them runs a phase, and hands out chunks to the others
 BATCH_CHUNKS = 1024  # are queued for the threads at a time
 SPACE_FACTOR = 3  # new files need space in the store, in the directory, and for the program's next save
 SHIPPED = OutputEntry(kind="file", mtime_ns=-1)  # stands for any file that is still as shipped
+_STATE = attrgetter("st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")  # a ``FileState``, but faster
 _NFS_LEFTOVER = re.compile(r"\.nfs[0-9a-f]{8,}")  # a deleted file that is still open
 
 
@@ -52,6 +54,7 @@ class SyncedDirectory:
     Attributes:
         marker: A file that exists while the machines' directories could combine into a mixed checkpoint.
         unsynchronized: A file that exists once the job has given up synchronizing. It may say why.
+        removal_marker: A file that exists once an outdated copy may have been removed.
         entries: Those of the snapshot, including the shipped files.
         in_use: The changed files that the last ``read`` has left alone, because they are locked.
     """
@@ -60,6 +63,7 @@ class SyncedDirectory:
         self.root = Path(os.path.realpath(job_files_dir(job_dir)), output)
         self.marker = job_dir / "sync-incomplete"
         self.unsynchronized = job_dir / UNSYNCHRONIZED_FILE
+        self.removal_marker = job_dir / "sync-removed"
         self._staging = job_dir / "sync-staging"
         self.bundle_name = f"synchronized output of job {job_dir.name}"
         self.store = store
@@ -73,80 +77,85 @@ class SyncedDirectory:
         self.in_use: set[str] = set()
         # The files that need not be read again while they have this state.
         self._known = {path: (state, SHIPPED) for path, state in shipped.items()}
+        # The states by absolute path for which ``read`` returns the same entries again.
+        self._unchanged: tuple[dict[str, tuple[int, int, int, int]], Entries] = {}, {}
 
     def record_shipped(self, *, is_optional: bool) -> None:
         """Make the present files the first snapshot, without reading them."""
-        shipped = {}
+        shipped: dict[str, tuple[int, int, int, int]] = {}
 
         def note(path: str, item: os.DirEntry[str]) -> bool:
             if is_file := item.is_file(follow_symlinks=False):
-                shipped[path] = FileState.of(os.stat(item.path))
+                shipped[path] = _STATE(os.stat(item.path))
             return is_file
 
-        if self.root.is_file():
-            shipped[""] = FileState.of(self.root.stat())
-        entries, _ = self._scan(note, tolerant=True)
+        entries, sources = self._scan(note, tolerant=True)
+        shipped |= {path: source.state for path, source in sources.items() if path not in entries}
         self.save(SyncRecord(entries=entries, shipped=shipped, is_optional=is_optional))
 
     def _scan(
         self, excludes: Callable[[str, os.DirEntry[str]], bool], *, tolerant: bool
-    ) -> tuple[Entries, list[Source]]:
-        """Return the directories and links, and the files that are not excluded."""
+    ) -> tuple[Entries, dict[str, Source]]:
+        """Return the entries of the directories and links, and the directories and files that it found."""
         if not self.root.exists():
-            return {}, []
+            return {}, {}
         scope = Scope(os.path.realpath(self.root), excludes=excludes, keeps_links=True, tolerant=tolerant)
         found = scan(scope, self.store.private_dirs, logger.debug)
         entries = {path: OutputEntry(kind="link", target=target) for path, target in found.links.items()}
-        directories = {
-            entry.path: (state.mtime_ns, mode) for entry, state, mode in found.sources if entry.is_directory
-        }
-        if stat.S_ISDIR(found.info.st_mode):
-            directories[""] = found.info.st_mtime_ns, found.info.st_mode
-        for path, (mtime_ns, mode) in directories.items():
-            old = self.entries.get(path)
-            is_known = old is not None and old.kind == "directory"
-            entries[path] = (
-                self.entries[path]
-                if is_known
-                else OutputEntry(kind="directory", mtime_ns=mtime_ns, mode=mode)
-            )
-        return entries, [source for source in found.sources if not source.entry.is_directory]
+        root = Source(listing.FileEntry("", is_directory=True), FileState.of(found.info), found.info.st_mode)
+        sources = {source.entry.path: source for source in (root, *found.sources)}  # the root may be a file
+        for path, (item, state, mode) in sources.items():
+            if item.is_directory:
+                entry = self.entries.get(path)
+                if entry is None or entry.kind != "directory":
+                    entry = OutputEntry(kind="directory", mtime_ns=state.mtime_ns, mode=mode)
+                entries[path] = entry
+        return entries, sources
 
     def read(self, *, copies: bool = True) -> Entries:
         """List the directory, and copy the new chunks into the store. Without ``copies``, read no file."""
+        states, entries = self._unchanged
+        with suppress(OSError):  # a new name changes the state of its directory, so none has to be listed
+            if states and list(map(_STATE, map(os.stat, states))) == list(states.values()):
+                return dict(entries)
         if copies:  # the store may have lost the chunks of a synchronization that has failed
             self._known = {
                 path: last for path, last in self._known.items() if last[1] is self.entries.get(path)
             }
-        known, unchanged = self._known, {}
-
-        def skip(path: str, item: os.DirEntry[str]) -> bool:
-            """Most files are unchanged, and the scan would take much longer for each."""
-            if last := known.get(path):
-                info = os.stat(item.path, follow_symlinks=False)
-                if last[0] == (info.st_size, info.st_mtime_ns, info.st_ctime_ns, info.st_ino):
-                    unchanged[path] = last[1]
-                    return True
-            return _NFS_LEFTOVER.fullmatch(item.name) is not None
-
-        entries, sources = self._scan(skip, tolerant=not copies)
-        entries |= unchanged
-        changed = {}
-        for source in sources:  # a link that is followed may still lead to an unchanged file
-            state, entry = known.get(path := source.entry.path, (None, SHIPPED))
-            if state == source.state:
-                entries[path] = entry
-            else:
-                changed[path] = source
+        started_ns = time.time_ns()
+        entries, sources = self._list(tolerant=not copies)
+        changed = {path: source for path, source in sources.items() if path not in entries}
         self.in_use = find_in_use(self.root, changed) if changed and copies else set()
         entries |= {path: self.entries[path] for path in self.in_use if path in self.entries}
-        sources = [source for path, source in changed.items() if path not in self.in_use]
+        usable = [source for path, source in changed.items() if path not in self.in_use]
         if copies:
-            self._require_space(sum(source.state.size for source in sources))
-        for source in sources:
+            self._require_space(sum(source.state.size for source in usable))
+        for source in usable:
             with suppress(FileNotFoundError):  # deleted since the scan
                 entries[source.entry.path] = self._describe(source) if copies else self._summarize(source)
+        self._unchanged = {}, {}
+        if not changed and not any(source.state.unsettled_ns(started_ns) for source in sources.values()):
+            found = {path: self._known[path][0] for path in entries.keys() & self._known.keys()}
+            found |= {path: source.state for path, source in sources.items()}
+            root = os.fspath(self.root)
+            self._unchanged = {absolute_path(root, path): found[path] for path in found}, dict(entries)
         return entries
+
+    def _list(self, *, tolerant: bool) -> tuple[Entries, dict[str, Source]]:
+        """Do a ``_scan``, whose entries include the files that are known."""
+        unchanged = {}
+
+        def skip(path: str, item: os.DirEntry[str]) -> bool:  # the scan would take much longer for each
+            if (last := self._known.get(path)) and last[0] == _STATE(os.lstat(item.path)):
+                unchanged[path] = last[1]
+                return True
+            return _NFS_LEFTOVER.fullmatch(item.name) is not None
+
+        entries, sources = self._scan(skip, tolerant=tolerant)
+        for path, source in sources.items():  # the root, or a link that is followed
+            if (last := self._known.get(path)) and last[0] == source.state:
+                unchanged[path] = last[1]
+        return entries | unchanged, sources
 
     def _require_space(self, size: int) -> None:
         """A job that has not asked to synchronize must not run out of space because of it."""
@@ -289,7 +298,8 @@ class SyncedDirectory:
         """Remove files, and directories that are then empty. Return the paths that are gone."""
         if not paths:
             return set()
-        self.unsynchronized.touch()  # without it, the launcher would take them for the job's deletions
+        for marker in (self.unsynchronized, self.removal_marker):
+            marker.touch()  # without them, the removals would count as the job's deletions
         pids = processes.descendants_of(os.getppid())
         written = {file for pid in pids for file in processes.written_files_of(pid)}
         for path in sorted(paths, key=listing.sort_key, reverse=True):

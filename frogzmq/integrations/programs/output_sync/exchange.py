@@ -71,7 +71,6 @@ class Synchronizer:
         self._bundle = ""
         self._cancel = threading.Event()
         self._announced: Entries | None = None  # the directory as the others know it, after a problem
-        self._has_warned = False
         self.problem = ""
         self.outdated: set[str] = set()
 
@@ -94,6 +93,12 @@ class Synchronizer:
                 if not self._directory.record.is_optional:
                     raise
                 self.problem = str(error)
+                if self._rank == 0:
+                    logger.warning(
+                        "frogzmq: Warning: %s Training continues, but from now on no rank can read what "
+                        "another machine writes there. Outdated copies are removed.",
+                        error,
+                    )
         if self.problem:
             with suppress(_PhaseFailed):
                 self._invalidate(gather)
@@ -239,13 +244,6 @@ class Synchronizer:
         if not changes:
             return
         self.outdated |= {os.fspath(self._directory.root / path) for path, entry in changes.items() if entry}
-        if self._rank == 0 and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "frogzmq: Warning: %s Training continues, but a rank cannot read what another machine writes "
-                "there from now on. The outdated copies of such files are removed.",
-                self.problem,
-            )
         self._phase(gather, lambda: self._remove_outdated(changes))
 
     def _list_changes(self) -> OutputReport | None:
@@ -253,7 +251,7 @@ class Synchronizer:
         own = self._announced = directory.read(copies=False)
         if before is None:
             before = directory.entries
-            if directory.unsynchronized.exists():  # the missing files may have been removed as outdated
+            if directory.removal_marker.exists():  # a missing file need not be the program's deletion
                 before = {path: entry for path, entry in before.items() if path in own}
         changes = find_changes(before, own)
         names = {path: entry and OutputEntry(kind=entry.kind) for path, entry in changes.items()}

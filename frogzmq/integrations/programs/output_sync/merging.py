@@ -17,6 +17,8 @@ Changes: TypeAlias = dict[str, OutputEntry | None]
 
 def find_changes(before: Entries, after: Entries) -> Changes:
     """Return the differences. A write includes its parents, so that it beats their concurrent deletion."""
+    if before == after:  # this is much faster than the loop
+        return {}
     changes: Changes = dict.fromkeys(before.keys() - after.keys())
     for path, entry in after.items():
         if entry is not before.get(path) and entry != before.get(path):
