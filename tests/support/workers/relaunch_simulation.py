@@ -241,7 +241,7 @@ class RelaunchSimulation(CommandWorld):
         processes = super()._start_processes(directory, spec, *arguments, **options)
         machine, job = self.current, self.jobs[int(spec.name.removeprefix("job"))]
         self._process_on(machine)
-        member = Member(processes, self.front_end, job.number, job.log)
+        member = Member(processes, directory, self.front_end, job.number, job.log)
         self._processes[machine] = Process(
             member, job, self.clock.now + self.random.choice([0, 0, 0, 2, 5, 12])
         )
@@ -329,7 +329,7 @@ class RelaunchSimulation(CommandWorld):
             member = process.member
             member.adopt(best)
             metrics = JobMetrics(step=member.position.step).model_dump_json()
-            (member.processes.root.parent / FILE_NAME).write_text(metrics)
+            (member.job_dir / FILE_NAME).write_text(metrics)
             if is_stopping or member.position.step == STEPS:
                 process.is_leader, process.is_stopping = machine is machines[0], is_stopping
                 process.busy_until = self.clock.now + self.random.choice([0, 0, 3, 8])

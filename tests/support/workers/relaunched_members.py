@@ -75,10 +75,11 @@ class Weights:
 class Member:
     """The local launcher of a job on one worker, and its only process. ``log`` receives their messages."""
 
-    def __init__(self, processes, front_end, job_number, log):
+    def __init__(self, processes, job_dir, front_end, job_number, log):
         self.processes = processes
         self.position = None  # until it has joined
         self.saved_step = 0
+        self.job_dir = job_dir
         self._front_end = front_end
         self._log = log
         self._root = processes.root
@@ -87,11 +88,11 @@ class Member:
         fields, *command = launcher_arguments(processes.spec, 1)
         self._command = command
         spec = launcher.LaunchSpec([sys.executable, *command], **json.loads(fields), for_worker=True)
-        self._env = {WORKER_JOB_VARIABLE: str(self._root.parent)}
+        self._env = {WORKER_JOB_VARIABLE: str(job_dir)}
         self._env[RESTARTED_VARIABLE] = str(int(processes.is_restart))
         with self._running():
             info = launcher.describe_launch(replace(spec, hooks=launcher._complete_hooks(spec)))
-        self._trainings = trainings.Trainings(info, self._root.parent)
+        self._trainings = trainings.Trainings(info, job_dir)
         self._env |= self._trainings.start(0)
         data, rate = (self._root / "data.txt").read_text(), processes.spec.arguments[-1]
         self._step = Step(int(data), int(rate), job_number)
