@@ -223,19 +223,19 @@ def clean(
         list[str] | None,
         typer.Argument(
             metavar="JOB",
-            help="Also delete the unfetched results of these jobs, given by the full names that 'frogzmq "
+            help="Also delete the unfetched files of these jobs, given by the full names that 'frogzmq "
             "worker status' shows.",
         ),
     ] = None,
     unfetched: Annotated[
-        bool, typer.Option("--unfetched", help="Also delete the unfetched results of all jobs.")
+        bool, typer.Option("--unfetched", help="Also delete the unfetched files of all jobs.")
     ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Free disk space: delete the files and logs of jobs that have ended, and cached data and environments.
+    """Free disk space: delete the files and logs of jobs that have ended, and all caches.
 
-    Unfetched results, and the logs of queued jobs that their launcher has not copied, are kept unless you
-    name their jobs or pass --unfetched. So is everything that a running or queued job uses.
+    Unfetched results and other files, and the logs of queued jobs that their launcher has not copied, are
+    kept unless you name their jobs or pass --unfetched. So is everything that a running or queued job uses.
     """
     from frogzmq.fleet.remote.worker.storage import clean_while_stopped, find_ended_jobs
 

@@ -77,9 +77,9 @@ def with_open_file(name: str) -> dict[Path, int]:
     return found
 
 
-def own_written_files() -> list[str]:
-    """Return the files that this process has open for writing. Only Linux tells them from the other ones."""
-    files = _query(os.getpid(), psutil.Process.open_files, list[Any]())
+def written_files_of(pid: int) -> list[str]:
+    """Return the files that a process has open for writing. Only Linux tells them from the other ones."""
+    files = _query(pid, psutil.Process.open_files, list[Any]())
     return [file.path for file in files if getattr(file, "mode", "") != "r"]
 
 

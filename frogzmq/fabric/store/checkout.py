@@ -6,12 +6,11 @@ full disk or a corrupt chunk therefore never leaves a wrong or partial file unde
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
@@ -26,8 +25,6 @@ from frogzmq.fabric.store.listing import FileEntry
 from frogzmq.fabric.store.spans import FileState, Location, Span, stamp_of
 from frogzmq.fabric.wire.content import ChunkRef, ContentManifest
 from frogzmq.fabric.wire.team import StateManifest
-
-_BAD_NAME_ERRNOS = (errno.EINVAL, errno.EILSEQ, errno.ENAMETOOLONG)
 
 
 def list_files(store: Store, digest: str, *, directories: bool = False) -> list[FileEntry]:
@@ -76,7 +73,7 @@ def checkout(
     """
     report = progress or (lambda done, total: None)
     given, dest = dest, Path(os.path.realpath(dest))
-    with store.hold(digest), _explain_errors(dest):
+    with store.hold(digest), explain_errors(dest):
         manifest = store.require_manifest(digest)
         entries = _read_listing(store, manifest)
         check_kind(digest, manifest.kind, given)
@@ -90,7 +87,7 @@ def checkout(
             if _matches_record(store, digest, dest, entries):  # written by the process that had the lock
                 return
             check_destination(dest, manifest.size, merge=merge)
-            _check_targets(dest, entries, manifest.kind == "directory")
+            check_targets(dest, entries, manifest.kind == "directory")
             if manifest.kind == "state":
                 refs = {ref.digest: ref for ref in manifest.data}
                 tensors = states.named_tensors(read_state(store, manifest))
@@ -108,39 +105,16 @@ def checkout(
                 _refer_to(store, manifest, entries, file_states, dest)
 
 
-def extract(store: Store, digest: str, dest: Path) -> dict[str, str]:
-    """Write a file or directory to the new path ``dest``, without staging it or recording it.
-
-    Returns the paths that this system cannot create, and why. Raises as ``checkout`` does.
-    """
-    skipped: dict[str, str] = {}
-    with store.hold(digest), _explain_errors(dest):
-        manifest = store.require_manifest(digest)
-        store.keep_copies(digest)
-        check_destination(dest, manifest.size, merge=False)
-        _write(store, manifest, _read_listing(store, manifest), dest, lambda done, total: None, skipped)
-    return skipped
-
-
-def restamp(store: Store, digest: str, dest: Path, entries: Sequence[FileEntry]) -> None:
-    """Record that a checkout is intact, after the caller has changed only the metadata of its files."""
-    dest = Path(os.path.realpath(dest))
-    file_states = _states(dest, entries)
-    _let_timestamps_settle(file_states)
-    _record(store, digest, dest, file_states)
-    _refer_to(store, store.require_manifest(digest), entries, file_states, dest)
-
-
-def is_intact(store: Store, digest: str, dest: str | Path, entries: Sequence[FileEntry] = ()) -> bool:
+def is_intact(store: Store, digest: str, dest: str | Path) -> bool:
     """Return whether the files of an earlier checkout are unchanged, by their metadata alone.
 
-    Files that were added to ``dest`` later are ignored. A caller that has the listing passes its ``entries``.
+    Files that were added to ``dest`` later are ignored.
     """
     dest = Path(os.path.realpath(dest))
     if _recorded_stamp(store, digest, dest) is None:
         return False
     try:
-        return _matches_record(store, digest, dest, entries or list_files(store, digest, directories=True))
+        return _matches_record(store, digest, dest, list_files(store, digest, directories=True))
     except MissingChunks:
         return False
 
@@ -154,7 +128,7 @@ def check_kind(digest: str, kind: str, dest: str | Path) -> None:
 def check_destination(dest: str | Path, size: int, *, merge: bool) -> None:
     """Refuse a destination that exists, unless it is an empty directory, or that lacks ``size`` bytes."""
     dest = Path(os.path.realpath(dest))
-    with _explain_errors(dest):
+    with explain_errors(dest):
         if not merge and dest.exists() and not (dest.is_dir() and _is_empty(dest)):
             raise _exists(dest)
         disk = disk_of(dest)
@@ -176,7 +150,7 @@ def _exists(dest: Path) -> ConfigError:
     )
 
 
-def _explain_errors(dest: Path) -> AbstractContextManager[None]:
+def explain_errors(dest: Path) -> AbstractContextManager[None]:
     return explain_os_errors(f"Cannot write to {dest}", dest, if_full=StoreFull)
 
 
@@ -186,7 +160,7 @@ def _read_listing(store: Store, manifest: ContentManifest) -> list[FileEntry]:
     return listing.parse(manifest, (store.require_chunk(manifest, ref) for ref in manifest.index))
 
 
-def _check_targets(dest: Path, entries: Sequence[FileEntry], is_directory: bool) -> None:
+def check_targets(dest: Path, entries: Sequence[FileEntry], is_directory: bool) -> None:
     """Refuse paths that this system cannot have, and existing paths that are in the way or lead outside."""
     files.check_length(dest, (entry.path for entry in entries))
     exists = dest.exists()
@@ -218,19 +192,15 @@ def _write(
     entries: Sequence[FileEntry],
     root: Path,
     progress: Callable[[int, int], None],
-    skipped: dict[str, str] | None = None,
 ) -> None:
-    """Create the content at ``root``, and flush it to the disk.
-
-    If ``skipped`` is given, it receives the paths that cannot be created, which otherwise are an error.
-    """
+    """Create the content at ``root``, and flush it to the disk."""
     refs = iter(manifest.data)
     buffer = memoryview(b"")
     done = 0
     if manifest.kind == "directory":
         root.mkdir()
     for entry in entries:
-        fd = _create(root, entry) if skipped is None else _create_or_skip(root, entry, skipped)
+        fd = create(root, entry)
         try:
             offset = 0
             while offset < entry.size:
@@ -245,8 +215,6 @@ def _write(
         finally:
             if fd is not None:
                 os.close(fd)
-    if skipped:
-        entries = [entry for entry in entries if entry.path not in skipped]
     directories = [root.parent, root] if manifest.kind == "directory" else [root.parent]
     directories += [root / entry.path for entry in entries if entry.is_directory]
     files.sync_many((root / entry.path for entry in entries if not entry.is_directory), directories)
@@ -265,7 +233,7 @@ def _tensor_references(state: StateManifest, path: Path) -> Iterator[tuple[Chunk
             offset += ref.size
 
 
-def _create(root: Path, entry: FileEntry) -> int | None:
+def create(root: Path, entry: FileEntry) -> int | None:
     """Create a directory, or create and open a file.
 
     Creation is exclusive, so the file system itself detects names that it cannot tell apart.
@@ -288,23 +256,6 @@ def _create(root: Path, entry: FileEntry) -> int | None:
     return fd
 
 
-def _create_or_skip(root: Path, entry: FileEntry, skipped: dict[str, str]) -> int | None:
-    parent, _, name = entry.path.rpartition("/")
-    problem = "this system does not allow its name"
-    try:
-        if parent in skipped:
-            problem = skipped[parent]
-        elif not files.is_reserved_name(name):
-            return _create(root, entry)
-    except ConfigError:
-        problem = "this file system cannot tell its name from another one"
-    except OSError as error:
-        if error.errno not in _BAD_NAME_ERRNOS:
-            raise
-    skipped[entry.path] = problem
-    return None
-
-
 def _publish(
     store: Store, digest: str, new: Path, dest: Path, entries: Sequence[FileEntry], merge: bool
 ) -> list[FileState] | None:
@@ -313,7 +264,7 @@ def _publish(
     Returns the state of each file, or None if another program has already changed one.
     """
     written = _states(new, entries)
-    _let_timestamps_settle(written)
+    let_timestamps_settle(written)
     if new.is_dir() and dest.is_dir() and (merge or new.is_relative_to(dest)):
         _merge(new, dest, entries)
     elif not merge and os.path.lexists(dest):
@@ -336,14 +287,14 @@ def _publish(
     return renamed
 
 
-def _let_timestamps_settle(file_states: Sequence[FileState]) -> None:
+def let_timestamps_settle(file_states: Iterable[FileState]) -> None:
     """Wait until any further write to these files is certain to change their timestamps."""
     now_ns = time.time_ns()
     time.sleep(max((state.unsettled_ns(now_ns) for state in file_states), default=0) / 1e9)
 
 
 def _merge(new: Path, dest: Path, entries: Sequence[FileEntry]) -> None:
-    _check_targets(dest, entries, True)  # again, because writing may have taken a long time
+    check_targets(dest, entries, True)  # again, because writing may have taken a long time
     for entry in entries:
         if entry.is_directory:
             (dest / entry.path).mkdir(exist_ok=True)
@@ -375,22 +326,30 @@ def _refer_to(
 def _locations(
     manifest: ContentManifest, entries: Sequence[FileEntry], file_states: Sequence[FileState], root: str
 ) -> Iterator[Location]:
-    regular = (entry for entry in entries if not entry.is_directory)
-    sources = ((entry, state) for entry, state in zip(regular, file_states, strict=True) if entry.size)
+    paths = (absolute_path(root, entry.path) for entry in entries if not entry.is_directory)
+    by_path = dict(zip(paths, file_states, strict=True))
+    for ref, spans in lay_out(manifest, entries, root):
+        yield Location(ref, spans, stamp_of(by_path[span.path] for span in spans))
+
+
+def lay_out(
+    manifest: ContentManifest, entries: Sequence[FileEntry], root: str
+) -> Iterator[tuple[ChunkRef, list[Span]]]:
+    """Yield each data chunk, and where it is in a checkout at ``root``."""
+    sources = (entry for entry in entries if entry.size)
     offset = size = 0
     for ref in manifest.data:
-        spans, span_states = [], []
+        spans = []
         remaining = ref.size
         while remaining:
             if offset == size:
-                entry, state = next(sources)
+                entry = next(sources)
                 offset, size = 0, entry.size
             length = min(remaining, size - offset)
             spans.append(Span(absolute_path(root, entry.path), offset, length))
-            span_states.append(state)
             offset += length
             remaining -= length
-        yield Location(ref, spans, stamp_of(span_states))
+        yield ref, spans
 
 
 def _states(dest: Path, entries: Sequence[FileEntry]) -> list[FileState]:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from frogzmq.base.digests import Buffer
 from frogzmq.base.types import Closable
-from frogzmq.errors import ConfigError, FrogError, IntegrityError, WireError
+from frogzmq.errors import ConfigError, FrogError, IntegrityError, StoreFull, WireError
 from frogzmq.fabric.config import DEFAULT_STORE_BYTES
 from frogzmq.fabric.store import eviction, holds, settings, staging, tables
 from frogzmq.fabric.store.chunk_files import DIGEST, ChunkFiles
@@ -32,7 +32,9 @@ from frogzmq.fabric.store.spans import (
     Span,
     current_states,
     decode_spans,
+    encode_prefix,
     encode_spans,
+    move_spans,
     read_spans,
     stamp_of,
 )
@@ -174,6 +176,17 @@ class Store(Closable):
         remaining = iter(locations)
         while batch := list(islice(remaining, BATCH_ROWS)):
             self.index.write(functools.partial(_record_locations, locations=batch))
+
+    def move_references(self, source: str, target: str) -> None:
+        """Record that a file or directory was renamed. Both paths are absolute."""
+
+        def move(db: Database) -> None:
+            query = "SELECT rowid, spans FROM locations WHERE instr(spans, ?)"
+            change = "UPDATE OR REPLACE locations SET key = ?, spans = ? WHERE rowid = ?"
+            for row, text in db.execute(query, (encode_prefix(source),)).fetchall():
+                db.execute(change, (*move_spans(text, source, target), row))
+
+        self.index.write(move)
 
     def known_chunk(self, spans: Sequence[Span], stamp: bytes) -> ChunkRef | None:
         """Return the chunk at ``spans``, if they were hashed when their files had this stamp."""
@@ -406,6 +419,14 @@ class Store(Closable):
             self._files.delete(chunk for (chunk,) in rows)
 
         self.index.write(release)
+
+    def own_chunks(self, digest: str) -> None:
+        """Copy the chunks of an entry that are only in files, if they fit. Raises ``MissingChunks``."""
+        manifest = self.require_manifest(digest)
+        with suppress(StoreFull), self.writing(manifest, copy=True):
+            for chunk in self.missing(manifest.chunks, owned=True):
+                self.ensure_owned(chunk, self.require_chunk(manifest, chunk))
+            self.commit(manifest, announce=False)
 
     def keep_copies(self, digest: str) -> None:
         """Exempt an entry's chunks from ``release_copies``."""

@@ -93,7 +93,21 @@ def read_spans(spans: Sequence[Span]) -> tuple[bytes, bytes | None]:
 
 def encode_spans(spans: Sequence[Span]) -> tuple[bytes, str]:
     """Return a key that identifies the spans, and their JSON."""
-    text = json.dumps(spans, separators=(",", ":"))
+    return _with_key(json.dumps(spans, separators=(",", ":")))
+
+
+def encode_prefix(path: str) -> str:
+    """Return how the JSON of a span begins if its path begins with ``path``."""
+    return "[" + json.dumps(path).removesuffix('"')
+
+
+def move_spans(text: str, source: str, target: str) -> tuple[bytes, str]:
+    """Return ``encode_spans`` for the spans in the JSON ``text``, after a file or directory was renamed."""
+    text = text.replace(encode_prefix(source + os.sep), encode_prefix(target + os.sep))
+    return _with_key(text.replace(f'{encode_prefix(source)}"', f'{encode_prefix(target)}"'))
+
+
+def _with_key(text: str) -> tuple[bytes, str]:
     return blake3(text.encode("ascii")).digest(16), text
 
 

@@ -133,6 +133,8 @@ class JobSpec(WireModel):
     gpu_memory_bytes: U63 | None = None  #: The free memory that each of its accelerators needs.
     choice: RunChoice = Field(default=RunChoice.DEFAULT, strict=False)
     recipe: Recipe = Field(default={})  #: The digests of its files. Its workers add that of its arguments.
+    written_files: Annotated[list[RelativePath], Field(max_length=limits.RECIPE_ENTRIES)] = Field(default=[])
+    """Shipped files that earlier launches of this job have written. A team does not count them as inputs."""
     sync_output: bool = False  #: Whether the machines exchange their changes to ``output`` at barriers.
     is_sync_optional: bool = False  #: Whether the job continues if they cannot.
 
@@ -509,6 +511,10 @@ class FilesReply(WireModel):
     total_bytes: U63 = 0
     omitted: Text = ""  #: Sentences about files that cannot be sent; empty if there are none.
     synchronized: SyncPoint | None = None
+    is_file: bool = False  #: Whether the output is a single file.
+    is_empty: bool = (
+        False  #: Whether a job that has not ended has no such files yet. There is no content then.
+    )
     is_live: bool = False  #: Whether the job was still running, so that these are not its final files.
     unfinished: Annotated[list[RelativePath], Field(max_length=limits.UNFINISHED_FILES)] = Field(default=[])
     """Those of a running job's files that it was writing while they were read."""
@@ -552,6 +558,7 @@ class LogReply(WireModel):
     size: U63  #: Bytes that have been logged so far.
     times: Annotated[list[tuple[U63, UnixTime]], Field(max_length=limits.LOG_TIMES)] = Field(default=[])
     """Offsets in the log, and when the output from there on was written."""
+    now: UnixTime | None = None  #: The worker's clock, by which a reader corrects the ``times``.
     status: JobStatus
 
 

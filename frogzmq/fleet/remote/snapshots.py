@@ -17,7 +17,7 @@ import os
 import shutil
 import stat
 import struct
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -70,7 +70,7 @@ def add_snapshot(
     content, found = add_scan(store, found, commit, copy=copy, pack_bytes=pack_bytes, progress=progress)
     rows = [(found.info.st_mtime_ns, found.info.st_mode)] if content.kind == "directory" else []
     rows += [(source.state.mtime_ns, source.mode) for source in found.sources]
-    return _add_attributes(store, content.digest, rows, {**found.links, **(links or {})}, name)
+    return add_attributes(store, content.digest, rows, {**found.links, **(links or {})}, name)
 
 
 def add_entries(store: Store, entries: Mapping[str, OutputEntry], name: str) -> Snapshot:
@@ -78,17 +78,20 @@ def add_entries(store: Store, entries: Mapping[str, OutputEntry], name: str) -> 
     links = {path: entry.target for path, entry in entries.items() if entry.kind == "link"}
     root = entries.get("") or OutputEntry(kind="directory", mode=PERMISSIONS)
     items = {path: entries[path] for path in sorted(entries.keys() - {"", *links}, key=listing.sort_key)}
+    if root.kind == "file":
+        items = {"": root}
     listed = [
         FileEntry(path, item.size, is_directory=item.kind == "directory") for path, item in items.items()
     ]
     content = add_chunks(store, listed, [chunk for item in items.values() for chunk in item.chunks], name)
-    rows = [(item.mtime_ns, item.mode) for item in (root, *items.values())]
-    return _add_attributes(store, content.digest, rows, links, name)
+    rows = [(item.mtime_ns, item.mode) for item in ({"": root} | items).values()]
+    return add_attributes(store, content.digest, rows, links, name)
 
 
-def _add_attributes(
+def add_attributes(
     store: Store, content: str, rows: list[tuple[int, int]], links: dict[str, str], name: str
 ) -> Snapshot:
+    """Add the time and mode of the root and of each entry of ``content``, and its links."""
     records = (_RECORD.pack(min(max(time, 0), _MAX_TIME_NS), mode & PERMISSIONS) for time, mode in rows)
     targets = json.dumps(links, sort_keys=True).encode()
     data = b"".join([_HEADER.pack(_MAGIC, FORMAT, len(rows)), *records, targets])
@@ -160,13 +163,18 @@ class Tree:
     def _apply_attributes(
         self, root: str, allowed: int, skipped: Collection[str], *, directories: bool
     ) -> None:
-        required = stat.S_IRWXU if directories else stat.S_IRUSR
-        for path, (mtime_ns, mode) in self.attributes.items():
+        for path in self.attributes:
             if self.items[path].is_directory == directories and path not in skipped:
-                absolute = absolute_path(root, path)
-                os.utime(absolute, ns=(mtime_ns, mtime_ns))
-                with suppress(OSError):  # some file systems have no permissions
-                    os.chmod(absolute, mode & allowed & PERMISSIONS | required)
+                self.set_attributes(path, absolute_path(root, path), allowed)
+
+    def set_attributes(self, path: str, absolute: str, allowed: int = PERMISSIONS) -> None:
+        """Give a file or directory its time and mode, if the snapshot has them."""
+        if self.attributes:
+            mtime_ns, mode = self.attributes[path]
+            required = stat.S_IRWXU if self.items[path].is_directory else stat.S_IRUSR
+            os.utime(absolute, ns=(mtime_ns, mtime_ns))
+            with suppress(OSError):  # some file systems have no permissions
+                os.chmod(absolute, mode & allowed & PERMISSIONS | required)
 
     def is_unchanged(self, path: str, absolute: str) -> bool:
         """Return whether something is as this tree has it. For a directory, its content is not compared."""
@@ -179,21 +187,6 @@ class Tree:
         # A file system with coarse timestamps has rounded the time down.
         rounding_ns = self.attributes[path][0] - info.st_mtime_ns if self.attributes else 0
         return stat.S_ISREG(info.st_mode) and info.st_size == entry.size and 0 <= rounding_ns < COARSE_TICK_NS
-
-    def changes(self, root: str) -> Iterator[str]:
-        """Yield the outermost paths in a checkout that were added or changed."""
-        if not self.is_unchanged("", root):
-            yield ""
-            return
-        pending = [("", root)] if self.items[""].is_directory else []
-        while pending:
-            prefix, directory = pending.pop()
-            with os.scandir(directory) as entries:
-                for entry in entries:
-                    if not self.is_unchanged(prefix + entry.name, entry.path):
-                        yield prefix + entry.name
-                    elif entry.is_dir(follow_symlinks=False):
-                        pending.append((f"{prefix}{entry.name}/", entry.path))
 
 
 def _link_or_copy(root: str, path: str, target: str) -> bool:

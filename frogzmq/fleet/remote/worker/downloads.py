@@ -14,7 +14,6 @@ from frogzmq.base.types import PeerId
 from frogzmq.errors import ContentNotFound, DeadlineExceeded, FrogError, PeerUnreachable
 from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.runtime.directories import is_listening
-from frogzmq.fabric.store.checkout import checkout
 from frogzmq.fabric.store.disk import MissingChunks, Store, StoreEntry
 from frogzmq.fleet.remote.environments import Canceled
 
@@ -63,6 +62,9 @@ class Downloader:
         while True:
             try:
                 self._fetch(digests, name, on_received)
+                with suppress(MissingChunks):  # the store has referred to files that a job has changed
+                    return action()
+                self._fetch(digests, name, on_received)
                 return action()
             except (ContentNotFound, DeadlineExceeded, PeerUnreachable, MissingChunks) as error:
                 if time.monotonic() >= deadline:
@@ -92,24 +94,10 @@ class Downloader:
                     cancel=self.cancel,
                 )
 
-    def checkout(
-        self, digest: str, name: str, dest: Path, *, writable: bool, make_space: Callable[[int], None]
-    ) -> None:
-        """Write content into a cache, or raise ``MissingChunks``. ``make_space`` is given its size first."""
-        self.store.check(digest)
-        make_space(self.require(digest).size)
-        self.write(digest, name, dest, is_cached=True, read_only=not writable)
-
-    def write(self, digest: str, name: str, dest: Path, *, is_cached: bool, read_only: bool = False) -> None:
-        """Write content that is in the store. The store refers to a cached checkout, instead of a copy."""
-
-        def on_written(done: int, total: int) -> None:
-            self.check_canceled()
-            self.report(f"Writing {name}.", done, total)
-
-        checkout(
-            self.store, digest, dest, keep_chunks=not is_cached, read_only=read_only, progress=on_written
-        )
+    def report_writing(self, name: str, done_bytes: int, total_bytes: int) -> None:
+        """Report the progress of writing ``name``. Raises ``Canceled`` to end that."""
+        self.check_canceled()
+        self.report(f"Writing {name}.", done_bytes, total_bytes)
 
     def require(self, digest: str) -> StoreEntry:
         """Raise ``MissingChunks`` unless the store has all of some content."""

@@ -21,6 +21,7 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import FilesReply, JobState, JobStatus, Results
 from frogzmq.fabric.wire.runs import TrainingReport
 from frogzmq.fleet.local.processes import KILL_REPORT
+from frogzmq.fleet.remote.snapshots import Snapshot
 from frogzmq.fleet.remote.worker import cooperation, failure_cause, lifecycle, spare_space
 from frogzmq.fleet.remote.worker.discovery import SizeMonitor
 from frogzmq.fleet.remote.worker.exports import Export
@@ -109,7 +110,7 @@ class Job:
         self._is_suspended = False
         self._is_saved = True
         self._is_disk_full = False
-        self._exports: dict[bool, Export] = {}  # by whether it is of the other files
+        self._exports: dict[tuple[bool, bool], Export] = {}  # by ``other_files`` and ``is_live``
         self.size_monitor = SizeMonitor()
         self._origin = origin
         self.lifecycle = Lifecycle(
@@ -244,24 +245,40 @@ class Job:
             self._context.announce("warning", text)
         self._is_disk_full = disk.full
 
+    def can_export(self, *, other_files: bool) -> bool:
+        """Return whether a job that has ended may still have these files."""
+        record = self.record
+        if other_files:
+            return bool(record.other_files)
+        return self.results is not Results.NONE or (
+            record.fetched is Results.FETCHED and bool(record.results)
+        )
+
     def export(self, wait_s: float, *, other_files: bool) -> FilesReply:
         """Start adding the files to the store, unless that is in progress, and wait for it."""
-        export = self._exports.get(other_files)
+        key = other_files, not self.has_ended
+        export = self._exports.get(key)
         if export is None or export.is_expired:
-            export = self._exports[other_files] = Export(self._context.changed)
-            self._context.in_background(partial(self._add_to_store, export, other_files), export.finish)
+            export = self._exports[key] = Export(self._context.changed)
+            self._context.in_background(partial(self._add_to_store, export, *key), export.finish)
         return export.wait(wait_s)
 
-    def _add_to_store(self, export: Export, other_files: bool) -> None:
+    def _add_to_store(self, export: Export, other_files: bool, is_live: bool) -> None:
+        outputs, are_results = self.workspace.outputs, not other_files and not is_live
+        if are_results and self.record.results and not outputs.has_results:
+            export.reply = outputs.export_copy(self.record.results)
+            return
         spare_space.release_if_needed(self._context.resources.directory)
-        reply = self.workspace.outputs.export(export.report, other_files=other_files)
-        if not other_files:
+        reply = outputs.export(export.report, other_files=other_files, is_live=is_live)
+        if are_results:
             point = self.workspace.synced.export(is_interrupted=self.record.is_interrupted)
             reply = reply.model_copy(update={"synchronized": point})
         self._context.resources.refresh_peer()
         with self._context.changed:
             export.reply = reply
-            digests = [*self.record.exported, reply.content, reply.attributes]
+            if are_results:
+                self.record.results = Snapshot(reply.content, reply.attributes)
+            digests = [*self.record.exported, *Snapshot(reply.content, reply.attributes).digests]
             self.record.exported = list(dict.fromkeys(digests))[-MAX_EXPORTED:]
             self._is_saved = False
 
@@ -346,18 +363,12 @@ class Job:
             self.post(lifecycle.NoTeam())
 
     def _prepare(self) -> None:
-        record = self.record
-
-        def prepare() -> Installation:
-            launcher, has_run = peer_id_of(record.order.sender), record.starts > 0
-            return self.workspace.prepare(
-                launcher, has_run=has_run, devices=record.devices, resumes=record.resumes
-            )
-
+        prepare = partial(self.workspace.prepare, self.record)
         self._installation = space.retry(self.directory, prepare, self._context.evict)
 
     def _collect(self) -> None:
-        self.record.other_files = self.workspace.collect(has_run=self.record.starts > 0)
+        record = self.record
+        record.other_files, record.other_bytes = self.workspace.collect(has_run=record.starts > 0)
 
     def _start(self) -> None:
         assert self._installation is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import queue
 import signal
@@ -37,6 +38,7 @@ MAINTENANCE_INTERVAL_S = 1.0
 MAINTAINED_JOBS_PER_S = 100  # Maintenance examines every job, so with many jobs it runs less often.
 PEER_RESTART_WAIT_S = 5.0  # how long a lost peer may take to restart, before the worker starts one
 EXIT_TIMEOUT_S = lifecycle.LEAVE_GRACE_S + 10.0
+GC_THRESHOLD = 100_000  # new objects. By default, the collector doubles the time to list many files.
 MAX_PENDING_EVENTS = 100  # while there is no peer
 _EXIT_SIGNALS = (*signals.STOP_REQUESTS, *signals.HANGUP)
 
@@ -85,6 +87,7 @@ class WorkerProcess:
 
     def run(self) -> None:
         """Return after SIGTERM or Ctrl-C, once the job's processes have exited."""
+        gc.set_threshold(GC_THRESHOLD)
         processes.raise_open_file_limit()  # a keeper holds content for each line of a sweep
         for signum in _EXIT_SIGNALS:
             if signal.getsignal(signum) != signal.SIG_IGN:

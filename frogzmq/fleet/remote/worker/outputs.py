@@ -7,32 +7,40 @@ import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache
 from itertools import accumulate
 from pathlib import Path
 
 from frogzmq.base.platform import files
 from frogzmq.base.text import format_bytes, plural
 from frogzmq.errors import ConfigError, FrogError
+from frogzmq.fabric.config import JOB_WORK_DIRECTORY, job_files_dir
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.scanning import Scan, Scope, inner_target, scan
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import FilesReply, JobSpec
 from frogzmq.fleet.remote.names import is_chunk, join_names
 from frogzmq.fleet.remote.project import is_environment
-from frogzmq.fleet.remote.snapshots import Snapshot, Tree, add_snapshot
+from frogzmq.fleet.remote.snapshots import Snapshot, add_snapshot
+from frogzmq.fleet.remote.worker.homes import make_parents, move_content
+from frogzmq.fleet.remote.worker.live_files import add_live_snapshot
+from frogzmq.fleet.remote.worker.processes import files_being_written
+from frogzmq.fleet.remote.worker.shipped import ShippedFiles
 from frogzmq.fleet.remote.worker.validation import resolve_inside
 
 SUMMARY_CHARS = 400
 
 
 class Outputs:
-    """The files of a job that has ended in the working directory ``root``. These methods block."""
+    """The files of the job in ``job_dir``. These methods block."""
 
-    def __init__(self, root: Path, spec: JobSpec, store: Store) -> None:
-        self._root = Path(os.path.realpath(root))
+    def __init__(self, job_dir: Path, spec: JobSpec, store: Store) -> None:
+        self._job_dir = job_dir
         self._spec = spec
         self._store = store
+
+    @property
+    def _root(self) -> Path:
+        return Path(os.path.realpath(job_files_dir(self._job_dir)))
 
     @property
     def has_results(self) -> bool:
@@ -48,16 +56,14 @@ class Outputs:
         return scan(Scope(os.fspath(path), keeps_links=True, tolerant=True), self._store.private_dirs, warn)
 
     def _scan_others(self) -> Scan:
-        shipped = Tree()  # if the store has evicted the listing, every file counts as written
-        with suppress(FrogError):
-            shipped = Tree.read(self._store, Snapshot(self._spec.project, self._spec.project_attributes))
+        shipped = ShippedFiles(self._spec, self._store)
         root, output = os.fspath(self._root), self._spec.output
 
         def excludes(path: str, entry: os.DirEntry[str]) -> bool:
-            if path == output or entry.name == "__pycache__":
+            if path == output:
                 return True
             if entry.is_dir(follow_symlinks=False):
-                return is_environment(Path(entry.path))
+                return _is_cache(Path(entry.path)) or is_environment(Path(entry.path))
             if shipped.is_unchanged(path, entry.path):
                 return True
             return entry.is_symlink() and not inner_target(root, path)
@@ -72,6 +78,8 @@ class Outputs:
         """
         root = resolve_inside(self._root, self._spec.output)
         if not staging.exists():
+            if not _has_links(root):
+                return
             found = self._scan_results(warn)
             incomplete = {parent for path in found.unusable for parent in _prefixes(path)}
             followed = {*found.followed}
@@ -91,8 +99,32 @@ class Outputs:
                 files.remove_tree(unfinished)
         move_into(staging, root)
 
-    def summarize_others(self) -> str:
-        """Describe the other files, as in ``runs/ (3 files, 1.0 MiB), a.txt (5 B)``. Empty if none exist."""
+    def leave_home(self, shipped: ShippedFiles) -> None:
+        """Move what the job has written into its own directory. This can be repeated after a crash."""
+        home, target = self._root, self._job_dir / JOB_WORK_DIRECTORY
+        try:
+            target.mkdir(exist_ok=True)
+            if self.has_results:
+                with suppress(ConfigError):  # a link that leads outside is moved like any other file
+                    self._move_results(home, target)
+            for path in list(shipped.changes(os.fspath(home))):
+                make_parents(target, path)
+                move_into(home / path, target / path)
+        except OSError:  # the disk may be full, and this needs no space
+            if home.exists():
+                move_into(home, target)
+
+    def _move_results(self, home: Path, target: Path) -> None:
+        output = self._spec.output
+        results = resolve_inside(home, output)
+        if results != home and results.exists():
+            move_content(self._store, results, target, output)
+        for path in _prefixes(output):  # the results are no longer behind it
+            if (home / path).is_symlink() and os.path.lexists(target / output):
+                files.remove(home / path)
+
+    def summarize_others(self) -> tuple[str, int]:
+        """Return a text such as ``runs/ (3 files, 1.0 MiB), a.txt (5 B)`` and the size of the other files."""
         sizes: Counter[str] = Counter()
         counts: Counter[str] = Counter()
         for entry, _, _ in self._scan_others().sources:
@@ -105,79 +137,70 @@ class Outputs:
         for top, size in sizes.most_common():
             count = f"{plural(counts[top], 'file')}, " if top.endswith("/") else ""
             parts.append(f"{top} ({count}{format_bytes(size)})")
-        return limits.clip(join_names(parts), SUMMARY_CHARS)
+        return limits.clip(join_names(parts), SUMMARY_CHARS), sizes.total()
 
-    def export(self, progress: Callable[[int, int], None], *, other_files: bool) -> FilesReply:
-        """Add the results or the other files to the store, which refers to them in place."""
-        path = self._root if other_files else self._root / self._spec.output
+    def export(self, progress: Callable[[int, int], None], *, other_files: bool, is_live: bool) -> FilesReply:
+        """Add the results or the other files to the store, which refers to them once the job has ended."""
+        root = self._root
+        path = root if other_files else root / self._spec.output
         name = f"{'other files' if other_files else 'output'} of {self._spec.full_name}"
+        unfinished: list[str] = []
+        if is_live and not other_files and not self.has_results:
+            return FilesReply(is_live=True, is_empty=True)
         try:
             found = self._scan_others() if other_files else self._scan_results(lambda text: None)
-            snapshot = add_snapshot(self._store, found, name, progress=progress)
+            if is_live:
+                open_files = files_being_written(self._job_dir)
+                snapshot, unfinished = add_live_snapshot(
+                    self._store, found, f"live {name}", open_files, progress
+                )
+            else:
+                snapshot = add_snapshot(self._store, found, name, progress=progress)
         except FrogError as error:
             raise ConfigError(f"{error} The files remain in {path} on that machine.") from error
+        if root != self._root:  # another job may have its home by now
+            raise ConfigError("The job has ended while its files were read.")
         omitted = ""
         if found.unusable:
             reasons = join_names(f"{path!r} ({why})" for path, why in sorted(found.unusable.items()))
             omitted = limits.clip(f"These files cannot be sent, and remain in {path} there: {reasons}.")
-        return FilesReply(content=snapshot.content, attributes=snapshot.attributes, omitted=omitted)
+        return FilesReply(
+            content=snapshot.content,
+            attributes=snapshot.attributes,
+            omitted=omitted,
+            is_file=os.path.isfile(found.scope.root),
+            is_live=is_live,
+            unfinished=unfinished[: limits.UNFINISHED_FILES],
+        )
 
-    def delete_others(self) -> None:
-        """Delete everything in the working directory that the results do not need. In doubt, it all stays."""
-        with suppress(ConfigError):
-            self._delete_all_but(self._result_paths())
+    def export_copy(self, results: Snapshot) -> FilesReply:
+        """Offer results that are no longer in the job's directory, if the store still has them."""
+        if not all(map(self._store.check, results.digests)):
+            raise ConfigError(
+                f"The results of job {self._spec.full_name} were fetched, and then deleted there."
+            )
+        is_file = self._store.require_manifest(results.content).kind == "file"
+        return FilesReply(content=results.content, attributes=results.attributes, is_file=is_file)
 
-    def delete_unchanged(self) -> None:
-        """Delete what is neither a result nor one of the other files, such as the project's code."""
-        with suppress(ConfigError):
-            found = self._scan_others()
-            written = [entry.path for entry, _, _ in found.sources if not entry.is_directory]
-            others = [self._root / path for path in (*written, *found.links, *found.unusable)]
-            self._delete_all_but([*self._result_paths(), *others])
-
-    def _result_paths(self) -> list[Path]:
-        if not self.has_results:
-            return []
-        found = self._scan_results(lambda text: None)
-        output = self._root / self._spec.output
-        return [output, *(output / path for path in (*found.links, *found.followed, *found.unusable))]
-
-    def _delete_all_but(self, needed: list[Path]) -> None:
-        targets = {_identity(Path(os.path.realpath(path))) for path in needed}
-        passed = {_identity(step) for step in _routes(needed)}
-        pending = [self._root]
-        while pending:
-            directory = pending.pop()
-            with suppress(OSError):
-                if _identity(directory) not in targets and files.is_real_directory(directory):
-                    for path in list(directory.iterdir()):
-                        if _identity(path) in passed:
-                            pending.append(path)
-                        else:
-                            files.remove_tree(path)
+    def move_results_to(self, target: Path) -> None:
+        """Rename the output, unless it is behind a link."""
+        path = self._root / self._spec.output
+        if self._spec.output and os.path.realpath(path) == os.fspath(path):
+            files.replace(path, target)
 
 
-def _identity(path: Path) -> tuple[int, int] | None:
-    """Identify a file. Its name does not, because a file system may ignore the case of letters."""
-    with suppress(OSError):
-        info = path.lstat()
-        return info.st_dev, info.st_ino
-    return None
+def _has_links(directory: str | Path) -> bool:
+    """Return whether a directory may contain a link. This is much faster than a scan."""
+    try:
+        with os.scandir(directory) as entries:
+            return any(entry.is_symlink() or (entry.is_dir() and _has_links(entry.path)) for entry in entries)
+    except OSError as error:
+        return not isinstance(error, NotADirectoryError)
 
 
-def _routes(paths: list[Path]) -> Iterator[Path]:
-    """Yield the directories and links through which ``paths`` lead, and where they end."""
-    pending, seen = list(paths), set()
-    resolve = cache(os.path.realpath)
-    while pending:
-        last = pending.pop()
-        for step in (last, *last.parents):
-            resolved = Path(resolve(step.parent), step.name)
-            if resolved not in seen:
-                seen.add(resolved)
-                yield resolved
-                if os.path.islink(resolved):
-                    pending.append(resolved.parent / os.readlink(resolved))
+def _is_cache(directory: Path) -> bool:
+    """Return whether a directory is Python's cache, or is tagged as one, like those of pytest and uv."""
+    return directory.name == "__pycache__" or (directory / "CACHEDIR.TAG").exists()
 
 
 def _prefixes(path: str) -> Iterator[str]:

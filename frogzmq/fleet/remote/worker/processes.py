@@ -103,6 +103,12 @@ def kill_job_processes(directory: Path, spared: Collection[int] = ()) -> bool:
     return False
 
 
+def files_being_written(directory: Path) -> set[str]:
+    """Return the paths that the processes of the job in ``directory`` have open for writing."""
+    pids = processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory))
+    return {path for pid in pids for path in processes.written_files_of(pid)}
+
+
 def is_in_team(runtime_dir: Path, directory: Path) -> bool:
     """Return whether a process of the job in ``directory`` is in a team or a rendezvous."""
     pids = set(processes.with_variable(WORKER_JOB_VARIABLE, os.fspath(directory)))

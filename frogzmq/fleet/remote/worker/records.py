@@ -15,6 +15,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.keys.keys import peer_id_of
 from frogzmq.fabric.wire.launch import JobMetrics, JobSpec, JobState, Results, SealedInstruction
 from frogzmq.fabric.wire.runs import TrainingReport
+from frogzmq.fleet.remote.snapshots import Snapshot
 
 MAX_PAST_JOBS = 8192
 NAME_CHARS = 12  # of a job's id, in the name of its directory
@@ -52,7 +53,8 @@ class JobRecord(BaseModel):
     other_files: str = ""  # a summary
     other_bytes: int = 0
     ran_alone: bool = False  # as in its ``JobStatus``
-    is_trimmed: bool = False  # whether everything but the results and the log has been deleted
+    follows: str = ""  # the directory's name of the earlier job whose fetched results it takes over
+    results: Snapshot | None = None  # as they were last exported
     exported: list[str] = []  # the digests under which its files were added to the store
     devices: list[int] = []  # with ``spec.gpus``, the positions of its accelerators among the worker's
     started_at: float | None = None  # Unix time
@@ -75,6 +77,10 @@ class JobRecord(BaseModel):
     def awaits_record(self) -> bool:
         """Whether its log has to stay. A queue can run many jobs before their launcher returns."""
         return (self.spec.keeps_log or self.spec.keeper is not None) and not self.is_recorded
+
+    @property
+    def has_unfetched_other_files(self) -> bool:
+        return bool(self.other_files) and not self.are_other_files_fetched
 
     @classmethod
     def load(cls, directory: Path) -> JobRecord | None:
@@ -113,6 +119,23 @@ def _paths(directory: Path) -> dict[JobState | None, Path]:
     """Return the record's path, and the path that stands for each outcome. The first that exists counts."""
     renamed = [(state, directory / f"job-{state}.json") for state in JobState if state.is_final]
     return dict([(None, directory / "job.json"), *renamed])
+
+
+class HomeRecord(BaseModel):
+    """The digests of what a home was last given. Its files are verified before they are used."""
+
+    format: Literal[1] = 1
+    project: str = ""
+    shares: dict[str, str] = {}  # by relative path
+
+    @classmethod
+    def load(cls, home: Path) -> HomeRecord:
+        with suppress(OSError, ValidationError):
+            return cls.model_validate_json((home / "home.json").read_bytes())
+        return cls()
+
+    def save(self, home: Path) -> None:
+        write_atomic(home / "home.json", self.model_dump_json(), "record of the project's home", private=True)
 
 
 class _PastJobsFile(BaseModel):

@@ -329,6 +329,7 @@ class Worker:
         earlier = self._jobs.get(spec.attempt.resumes or "") if spec.attempt else None
         if earlier is not None and earlier.record.spec.job_id == spec.job_id and earlier.has_ended:
             record.resumes = earlier.directory.name if earlier.record.starts else earlier.record.resumes
+        record.follows = self.storage.find_predecessor(spec, sealed.sender)
         try:
             record.devices = self._check_acceptable(spec)
             if no_space:
@@ -394,8 +395,9 @@ class Worker:
 
     def _export(self, request: launch.FilesRequest) -> launch.FilesReply:
         job = self._find(request.id)
-        has_files = bool(job.record.other_files) if request.other_files else job.results is not Results.NONE
-        if not has_files:
+        if not job.has_ended and not job.record.starts:
+            return launch.FilesReply(is_live=True, is_empty=True)
+        if job.has_ended and not job.can_export(other_files=request.other_files):
             raise ConfigError(f"The worker on {self.name} has no such files of job {job.name}.")
         return job.export(request.wait_s, other_files=request.other_files)
 
@@ -405,7 +407,7 @@ class Worker:
         if job.record.spec.keeper is not None and sender != job.record.order.sender:
             return
         if request.other_files:
-            job.record.are_other_files_fetched |= request.is_complete
+            job.record.are_other_files_fetched |= request.is_complete and job.has_ended
             job.save()
         elif job.results.must_be_kept:
             job.record.fetched = Results.FETCHED if request.is_complete else Results.PARTLY_FETCHED
@@ -508,7 +510,9 @@ class Worker:
         offset, data = job.log.read(request.offset, limits.LOG_BYTES)
         status = job.status(peer_id_of(sender))
         times = job.log.times(offset, offset + len(data))
-        reply = launch.LogReply(offset=offset, data=b"", size=job.log.size, times=times, status=status)
+        reply = launch.LogReply(
+            offset=offset, data=b"", size=job.log.size, times=times, now=time.time(), status=status
+        )
         if len(data) * 4 // 3 + len(reply.model_dump_json().encode()) > BODY_BYTES:
             data = data[: limits.LOG_BYTES // 2]
         return reply.model_copy(update={"data": data})

@@ -1,7 +1,6 @@
 """A worker's jobs on its disk: which are kept, and whether there is space for another one.
 
-The files of the last few jobs are kept. Of an older job, only unfetched results and the log remain, and
-the unfetched other files of a queued job while there is space for them.
+The files of the last few jobs are kept. Of an older job, only what has not been fetched remains.
 """
 
 from __future__ import annotations
@@ -12,28 +11,25 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.base.files import Disk, disk_of
+from frogzmq.base.files import Disk
 from frogzmq.base.platform.files import remove_tree
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.store import space
 from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.launch import JobSpec, Results
 from frogzmq.fleet.remote import environments
 from frogzmq.fleet.remote.names import SHOWN_ID_CHARS
-from frogzmq.fleet.remote.worker.checkouts import remove_if_incomplete
+from frogzmq.fleet.remote.worker.cache import remove_if_incomplete
 from frogzmq.fleet.remote.worker.job import Job, JobContext
 from frogzmq.fleet.remote.worker.lifecycle import Origin
 from frogzmq.fleet.remote.worker.queue.driver import JobQueue
 from frogzmq.fleet.remote.worker.records import JobRecord, PastJobs
-from frogzmq.fleet.remote.worker.usage import Usage, size_on_disk
+from frogzmq.fleet.remote.worker.usage import Usage
 from frogzmq.fleet.remote.worker.workspace import Resources
 
 KEPT_JOBS = 10  # that have ended
 MIN_FREE_BYTES = 8 << 20  # for a new job
-HEADROOM_BYTES = 1 << 30  # that the other files of older jobs leave free, besides what new jobs will write
-MAX_HEADROOM_FRACTION = 0.05  # of a small disk
-MIN_GAIN = 0.1  # as a fraction of the free space; deleting less would not save the next job
-MAX_QUOTA_TEST_BYTES = 64 << 20
 QUOTA_INTERVAL_S = 30.0  # between the test writes while a job runs
 USAGE_LIFETIME_S = 30.0  # measuring can take seconds, and launchers repeat their requests
 
@@ -54,10 +50,8 @@ class Storage:
         self.queue = JobQueue(directory, context, self.past)
         self._changed = context.changed
         self._resources = context.resources
-        self._announce = context.announce
         context.evict = self.evict
-        self._kept_bytes: dict[Job, int] = {}  # the sizes of older jobs with other files, without the project
-        self._recent_bytes: dict[Job, int] = {}  # the sizes of the jobs that have ended last
+        self._trimmed: dict[Job, tuple[bool, bool]] = {}  # what older jobs had to keep when they were trimmed
         self._busy = threading.Lock()  # held while files are deleted
         self._usage: tuple[float, Usage] | None = None  # with the time until which it is used
         self._over_quota: Disk | None = None
@@ -83,18 +77,18 @@ class Storage:
             self.queue.maintain()
             for job in self.jobs.values():
                 job.maintain(self._over_quota)
-        self._prune(KEPT_JOBS, (), keeps_other_files=True)
-        self._make_space()
+        self._prune(KEPT_JOBS, ())
 
     def clean(self, discard: Collection[str]) -> None:
-        """Delete what no active or queued job uses. Unfetched results go only if they are in ``discard``."""
+        """Delete what no active or queued job uses except unfetched files of jobs not in ``discard``."""
         with self._changed:  # a queued job's log may be the only sign that it has run
             unqueued = [job for job in self.jobs.values() if job.has_ended and job.record.spec.keeper is None]
-        unwanted = [job.record.spec.id for job in unqueued if not job.results.must_be_kept]
+        unwanted = [job.record.spec.id for job in unqueued if not any(_unfetched(job))]
         self._prune(0, {*discard, *unwanted})
         in_use = self._digests_in_use()
         with self._resources.checkouts.reserve(in_use):
             self._resources.checkouts.clear()
+        self._resources.homes.clear()
         environments.clean(self._resources.environments_dir)
         store = self._resources.store
         with self._changed:
@@ -120,91 +114,44 @@ class Storage:
         self._over_quota = disk if disk.over_quota else None
         return disk
 
-    def _split_ended(self, kept: int) -> tuple[list[Job], list[Job]]:
-        """Return the older jobs that have ended, and the ``kept`` latest ones."""
-        with self._changed:
-            ended = [job for job in self.jobs.values() if job.has_ended]
-        count = max(len(ended) - kept, 0)
-        return ended[:count], ended[count:]
-
     def evict(self) -> bool:
-        """Delete from the caches, or else the other files of the oldest job. False if nothing is left."""
+        """Delete from the homes and caches that no job uses. Return False if nothing is left."""
         with self._resources.checkouts.reserve(self._digests_in_use()):
-            if self._resources.evict():
-                return True
+            return self._resources.evict()
+
+    def find_predecessor(self, spec: JobSpec, launcher: str) -> str:
+        """Return the directory's name of the latest job with the same output, if its results were fetched.
+
+        Hold the lock to call this.
+        """
+        for job in reversed(self.jobs.values()) if spec.shipped_output else ():
+            is_same = job.record.order.sender == launcher and _output_of(job.record.spec) == _output_of(spec)
+            if is_same and job.results is Results.FETCHED:
+                return job.directory.name
+        return ""
+
+    def _prune(self, kept: int, discard: Collection[str]) -> None:
         with self._busy:
-            older, _ = self._split_ended(KEPT_JOBS)
-            for job in filter(_has_unfetched_files, older):
+            with self._changed:
+                ended = [job for job in self.jobs.values() if job.has_ended]
+            for job in ended[: max(len(ended) - kept, 0)]:
                 with suppress(OSError):
-                    self._give_up_files(job, "the worker is running out of disk space")
-                    return True
-        return False
-
-    def _make_space(self) -> None:
-        """Keep the other files of older jobs from taking the space that the next jobs need."""
-        older, recent = self._split_ended(KEPT_JOBS)
-        if not any(map(_has_unfetched_files, older)):
-            return
-        if len(self.jobs) >= limits.UNFETCHED_JOBS:
-            self._limit_job_count(older)
-        known = self._recent_bytes
-        sizes = self._recent_bytes = {job: known.get(job) or size_on_disk(job.directory) for job in recent}
-        with self._changed:
-            active = sum(not job.has_ended for job in self.jobs.values())
-        expected_bytes = MIN_FREE_BYTES + (active + 1) * max(sizes.values(), default=0)
-        while self._lacks_space(expected_bytes, tests_quota=sizes != known) and self.evict():
-            pass
-
-    def _lacks_space(self, size: int, *, tests_quota: bool) -> bool:
-        disk = disk_of(self.jobs_dir)
-        if tests_quota:
-            disk = space.measure(self.jobs_dir, min(size, MAX_QUOTA_TEST_BYTES))
-        if disk.full or disk.free < MIN_FREE_BYTES:
-            return True
-        is_worthwhile = sum(self._kept_bytes.copy().values()) > disk.free * MIN_GAIN
-        return is_worthwhile and disk.free < size + min(HEADROOM_BYTES, disk.total * MAX_HEADROOM_FRACTION)
-
-    def _limit_job_count(self, older: list[Job]) -> None:
-        with self._busy:
-            for job in filter(_has_unfetched_files, older):
-                if len(self.jobs) >= limits.UNFETCHED_JOBS and not _is_wanted(job):
-                    with suppress(OSError):
-                        self._give_up_files(job, f"the worker keeps at most {limits.UNFETCHED_JOBS:,} jobs")
+                    unfetched = _unfetched(job)
+                    if job.record.spec.id in discard or not (job.record.awaits_record or any(unfetched)):
                         self._remove(job)
+                    elif self._trimmed.get(job) != unfetched:
+                        self._trim(job, *unfetched)
 
-    def _give_up_files(self, job: Job, reason: str) -> None:
-        self._trim(job)
-        text = f"Deleted the unfetched files that job {job.name} wrote outside --output, because {reason}."
-        with self._changed:
-            job.log.note(f"Warning: {text}")
-            self._announce("warning", text)
-
-    def _prune(self, kept: int, discard: Collection[str], *, keeps_other_files: bool = False) -> None:
-        with self._busy:
-            older, _ = self._split_ended(kept)
-            for job in older:
-                with suppress(OSError):
-                    if keeps_other_files and _has_unfetched_files(job):
-                        self._reduce(job)
-                    elif not _is_wanted(job) or job.record.spec.id in discard:
-                        self._remove(job)
-                    elif not job.record.is_trimmed:
-                        self._trim(job)
-
-    def _reduce(self, job: Job) -> None:
-        if job not in self._kept_bytes:
-            job.workspace.outputs.delete_unchanged()
-            self._kept_bytes[job] = size_on_disk(job.directory)
-
-    def _trim(self, job: Job) -> None:
-        self._kept_bytes.pop(job, None)
-        job.workspace.delete_other_files()
-        with self._changed:
-            job.record.is_trimmed, job.record.other_files = True, ""
-            job.save()
+    def _trim(self, job: Job, keeps_results: bool, keeps_other_files: bool) -> None:
+        if not keeps_other_files and job.record.other_files:
+            with self._changed:
+                job.record.other_files = ""
+                job.save()
+        job.workspace.trim(keeps_results=keeps_results, keeps_other_files=keeps_other_files)
+        self._trimmed[job] = keeps_results, keeps_other_files
 
     def _remove(self, job: Job) -> None:
-        self._kept_bytes.pop(job, None)
+        self._trimmed.pop(job, None)
         job.workspace.delete_files()  # first, because the disk may be full
         with self._changed:
             job.record.other_files = ""
@@ -219,7 +166,6 @@ class Storage:
 
     def no_space(self, machine: str) -> str:
         """Return why there is no space for a new job on this ``machine``, or an empty string."""
-        self._make_space()
         disk = self._measure_disk()
         with self._changed:
             count = len(self.jobs)
@@ -229,9 +175,7 @@ class Storage:
             problem = f"{format_bytes(disk.free)} free" if disk.has_free_inodes else "no free inodes"
             problem = f"The disk {disk.mount} of {machine} is full ({problem} of {format_bytes(disk.total)})."
         elif count >= limits.UNFETCHED_JOBS:
-            problem = (
-                f"{machine} keeps {count:,} jobs for their unfetched results or logs, which is the limit."
-            )
+            problem = f"{machine} keeps {count:,} jobs for their unfetched files or logs, which is the limit."
         else:
             return ""
         usage = self._usage
@@ -243,7 +187,7 @@ class Storage:
     def cached_bytes(self) -> int:
         """Return the size of the content in the homes and the caches."""
         with suppress(FrogError):
-            return self._resources.checkouts.size()
+            return self._resources.checkouts.size() + self._resources.homes.size()
         return 0
 
     def stored_bytes(self) -> int:
@@ -252,15 +196,14 @@ class Storage:
         return 0
 
 
-def _is_wanted(job: Job) -> bool:
-    """Return whether the launcher still needs a job's log or results."""
-    return job.record.awaits_record or job.results.must_be_kept
+def _unfetched(job: Job) -> tuple[bool, bool]:
+    """Return whether a job has unfetched results, and whether it has unfetched other files."""
+    return job.results.must_be_kept, job.record.has_unfetched_other_files
 
 
-def _has_unfetched_files(job: Job) -> bool:
-    """Return whether a queued job has other files that its launcher has not fetched."""
-    record = job.record
-    return record.spec.keeper is not None and bool(record.other_files) and not record.are_other_files_fetched
+def _output_of(spec: JobSpec) -> tuple[str, str, int]:
+    """Identify the local directory that receives a job's results."""
+    return spec.project_id, spec.output, spec.sweep.line if spec.sweep else 0
 
 
 def find_ended_jobs(directory: Path, names: Sequence[str] | None) -> list[str]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import FrogError
-from frogzmq.fabric.config import job_files_dir
+from frogzmq.fabric.config import HOMES_DIRECTORY, job_files_dir
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fleet.remote.names import join_names
 from frogzmq.fleet.remote.worker.records import JobRecord
@@ -34,7 +34,9 @@ def size_on_disk(root: Path) -> int:
 class Usage(NamedTuple):
     """Sizes in bytes."""
 
-    unfetched: dict[str, int]  #: The results that have not been fetched, by the job's full name.
+    unfetched: dict[
+        str, int
+    ]  #: The results and other files that have not been fetched, by the job's full name.
     jobs: int  #: Everything else in the jobs' directories.
     shared: int
     environments: int
@@ -47,9 +49,10 @@ class Usage(NamedTuple):
         in_store = 0
         with suppress(FrogError):
             in_store = store.used_bytes()
-        jobs, shared, environments = (
-            size_on_disk(directory / name) for name in ("jobs", "checkouts", "environments")
+        jobs, homes, models, environments = (
+            size_on_disk(directory / name) for name in ("jobs", HOMES_DIRECTORY, "checkouts", "environments")
         )
+        shared = homes + models
         return cls(unfetched, max(jobs - sum(unfetched.values()), 0), shared, environments, in_store)
 
     @property
@@ -62,8 +65,8 @@ class Usage(NamedTuple):
         unfetched = f"unfetched results ({join_names(largest)})" if largest else "unfetched results"
         return {
             unfetched: sum(self.unfetched.values()),
-            "other files and logs of jobs": self.jobs,
-            "cached data and models": self.shared,
+            "fetched files and logs of jobs": self.jobs,
+            "cached projects, data and models": self.shared,
             "Python environments": self.environments,
             "the store": self.store,
         }
@@ -79,8 +82,13 @@ def _unfetched_results(directories: Iterable[Path]) -> dict[str, int]:
     sizes: Counter[str] = Counter()  # the attempts of a job have the same name
     for directory in directories:
         record = JobRecord.load(directory)
-        if record and record.outcome and record.starts and record.spec.output and record.fetched.must_be_kept:
-            path = job_files_dir(directory) / record.spec.output
-            if os.path.lexists(path) and not record.is_superseded:
-                sizes[record.spec.full_name] += size_on_disk(path)
+        if record is None or not record.outcome or not record.starts or record.is_superseded:
+            continue
+        root, output = job_files_dir(directory), record.spec.output
+        has_results = bool(output) and os.path.lexists(root / output)
+        results_bytes = size_on_disk(root / output) if has_results else 0
+        if has_results and record.fetched.must_be_kept:
+            sizes[record.spec.full_name] += results_bytes
+        if record.has_unfetched_other_files:
+            sizes[record.spec.full_name] += record.other_bytes or size_on_disk(root) - results_bytes
     return sizes

@@ -15,34 +15,40 @@ from typing import TypeVar
 from frogzmq.base.files import describe_os_error, disk_of, expand_path
 from frogzmq.base.platform import files
 from frogzmq.base.platform.processes import usable_cpu_count
-from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.client import job_metrics
+from frogzmq.fabric.client.project_files import mark_written
 from frogzmq.fabric.client.store import StoreClient
-from frogzmq.fabric.config import GPU_INDICES_VARIABLE, MEMORY_SHARE_VARIABLE, job_files_dir
+from frogzmq.fabric.config import (
+    GPU_INDICES_VARIABLE,
+    HOMES_DIRECTORY,
+    JOB_HOME_FILE,
+    MEMORY_SHARE_VARIABLE,
+    job_files_dir,
+)
+from frogzmq.fabric.keys.keys import peer_id_of
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.wire.launch import Device, JobSpec
 from frogzmq.fleet.local.scripts import names_command
 from frogzmq.fleet.remote import accelerators, environments, huggingface
 from frogzmq.fleet.remote.accelerators import Inventory
-from frogzmq.fleet.remote.names import join_names
-from frogzmq.fleet.remote.snapshots import Snapshot, Tree
 from frogzmq.fleet.remote.worker import spare_space
 from frogzmq.fleet.remote.worker.build import with_build
 from frogzmq.fleet.remote.worker.checkouts import CheckoutCache
 from frogzmq.fleet.remote.worker.devices import DeviceCache
 from frogzmq.fleet.remote.worker.downloads import Downloader
+from frogzmq.fleet.remote.worker.homes import Homes, move_content
 from frogzmq.fleet.remote.worker.outputs import Outputs
 from frogzmq.fleet.remote.worker.processes import Installation
-from frogzmq.fleet.remote.worker.shared_data import SharedData
+from frogzmq.fleet.remote.worker.records import JobRecord
+from frogzmq.fleet.remote.worker.shipped import ShippedFiles
 from frogzmq.fleet.remote.worker.synced import SyncedOutput
 from frogzmq.fleet.remote.worker.validation import resolve_inside
 
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
-_PROJECT = "the working directory"
 
 
 class Resources:
@@ -62,6 +68,7 @@ class Resources:
             self.env["FROGZMQ_CONFIG"] = os.fspath(expand_path(path, env).absolute())
         self.store = Store.of_peer(runtime_dir, env)
         self.checkouts = CheckoutCache(directory / "checkouts", self.store)
+        self.homes = Homes(directory / HOMES_DIRECTORY, directory / "jobs", self.store)
         self.environments_dir = directory / "environments"
         self.accelerators = DeviceCache(self.env)
 
@@ -69,6 +76,7 @@ class Resources:
         """Free space on the worker's disk by evicting what no job uses. Return False if nothing is left."""
         caches: list[Callable[[], bool]] = [
             self.checkouts.shrink,
+            self.homes.shrink,
             partial(environments.shrink, self.environments_dir),
         ]
         if disk_of(self.store.directory).mount == disk_of(self.directory).mount:
@@ -104,27 +112,22 @@ class Workspace:
         self.cancel = threading.Event()
         self.has_files = False
         self._directory = directory
-        self._root = job_files_dir(directory)
         self._spec = spec
         self._resources = resources
         self._note = note
         self._report = report
         self._inputs = ExitStack()  # holds them until the job has ended
-        self._shared_data = [
-            SharedData(directory, number, share, resources.checkouts, resources.store)
-            for number, share in enumerate(spec.shares)
-        ]
-        self.outputs = Outputs(self._root, spec, resources.store)
+        self._shipped = ShippedFiles(spec, resources.store)
+        self.outputs = Outputs(directory, spec, resources.store)
         self.synced = SyncedOutput(directory, spec, resources.store, note)
 
-    def prepare(
-        self, launcher: PeerId, *, has_run: bool, devices: Sequence[int] = (), resumes: str = ""
-    ) -> Installation:
-        """Fetch the files and install the dependencies. After a restart, the working directory is kept.
+    @property
+    def _root(self) -> Path:
+        return job_files_dir(self._directory)
 
-        ``devices`` are positions in ``Resources.devices()``. Without any, the job gets the whole machine.
-        ``resumes`` is the directory's name of an earlier attempt, whose output replaces the shipped one.
-        """
+    def prepare(self, record: JobRecord) -> Installation:
+        """Fetch the files and install the dependencies. Once the job has run, its files stay as they are."""
+        launcher, devices = peer_id_of(record.order.sender), record.devices
         spec = self._spec
         resources = self._resources
         env = {**resources.env, **spec.env, "FROGZMQ_RUNTIME_DIR": os.fspath(resources.runtime_dir)}
@@ -143,7 +146,7 @@ class Workspace:
         )
         if spec.output:
             spare_space.allocate(resources.directory)
-        models = self._fetch_files(downloader, has_run, resumes)
+        models = self._fetch_files(downloader, record)
         self.has_files = True
         env |= huggingface.prepare_cache(self._directory / "hf", models, env)
         is_command = not spec.module and names_command(self._root, spec.script)
@@ -185,55 +188,52 @@ class Workspace:
             self._note(f"{error} Running one process. To run more, launch the job with --nproc-per-node.")
             return 1
 
-    def _fetch_files(self, downloader: Downloader, has_run: bool, resumes: str) -> dict[str, Path]:
+    def _fetch_files(self, downloader: Downloader, record: JobRecord) -> dict[str, Path]:
         """Fill the working directory, and return the paths of the models by name."""
         spec, cache = self._spec, self._resources.checkouts
-        self._inputs.enter_context(cache.reserve([share.digest for share in (*spec.shares, *spec.models)]))
+        self._inputs.enter_context(cache.reserve([model.digest for model in spec.models]))
         for digest in spec.digests:  # other workers fetch them from here
             self._inputs.enter_context(self._resources.store.hold(digest))
-        if not self._root.exists():
-            snapshot = Snapshot(spec.project, spec.project_attributes)
-            downloader.use(
-                snapshot.digests, _PROJECT, partial(self._write_project, snapshot, downloader, resumes)
-            )
+        if not record.starts:
+            self._fill_home(downloader, record)
         if not self._root.is_dir():
-            raise ConfigError("The job's working directory is a file.")
-        if (share := spec.shipped_output) and not (self._root / share.name).exists():
-            output, target = Snapshot(share.digest, share.attributes), self._root / share.name
-
-            def write() -> None:
-                downloader.require(output.content)
-                downloader.write(output.content, share.name, target, is_cached=False)
-                Tree.read(self._resources.store, output).apply(target)
-
-            downloader.use(output.digests, share.name, write)
-        for data in self._shared_data:
-            data.take(downloader, self._note, has_run=has_run)
+            raise ConfigError("The job's working directory is not a directory.")
         return {model.name: cache.get(model.digest, model.name, downloader) for model in spec.models}
 
-    def _write_project(self, snapshot: Snapshot, downloader: Downloader, resumes: str) -> None:
-        downloader.require(snapshot.content)
-        tree = Tree.read(self._resources.store, snapshot)
-        incoming = self._directory / "incoming"
-        files.remove_tree(incoming)
-        downloader.write(snapshot.content, _PROJECT, incoming, is_cached=False)
-        if failed := tree.apply(incoming):
-            self._note(f"Warning: This system cannot create these links: {join_names(failed)}.")
-        if resumes and self._spec.output:
-            self._copy_output(self._directory.with_name(resumes), incoming)
-        elif self._spec.attempt and self._spec.attempt.number > 1:
-            self._note(f"Attempt {self._spec.attempt.number} starts from the shipped files on this machine.")
-        files.replace(incoming, self._root)
+    def _fill_home(self, downloader: Downloader, record: JobRecord) -> None:
+        spec, homes = self._spec, self._resources.homes
+        homes.take(self._directory, peer_id_of(record.order.sender), spec)
+        if record.follows:
+            self._take_over_results(self._directory.with_name(record.follows))
+        self._shipped.write(self._root, downloader, homes.make_space, self._note)
+        for path in spec.written_files:
+            mark_written(self._root / path)
+        if record.resumes and spec.output:
+            self._copy_output(self._directory.with_name(record.resumes))
+        elif spec.attempt and spec.attempt.number > 1:
+            self._note(f"Attempt {spec.attempt.number} starts from the shipped files on this machine.")
 
-    def _copy_output(self, earlier: Path, root: Path) -> None:
+    def _take_over_results(self, earlier: Path) -> None:
+        """Move an earlier job's fetched results here. A copy in the store lets users fetch them again."""
+        record, store = JobRecord.load(earlier), self._resources.store
+        source = Path(os.path.realpath(job_files_dir(earlier)), self._spec.output)
+        if record and record.results and os.path.realpath(source) == os.fspath(source):
+            with suppress(OSError, FrogError):  # they are written again
+                store.own_chunks(record.results.content)
+                move_content(store, source, self._root, self._spec.output)
+
+    def _copy_output(self, earlier: Path) -> None:
         """Copy the output of the attempt in ``earlier``. Moving it would lose it if this one cannot start."""
         source = resolve_inside(job_files_dir(earlier), self._spec.output)
-        if not source.is_dir():
+        if not source.exists():
             return
         self._note(f"{self._spec.output} has the files of the interrupted attempt, so the script can resume.")
-        target = resolve_inside(root, self._spec.output)
+        target = resolve_inside(self._root, self._spec.output)
         files.remove_tree(target)
-        shutil.copytree(source, target, symlinks=True, copy_function=_copy_regular_file)
+        if source.is_dir():
+            shutil.copytree(source, target, symlinks=True, copy_function=_copy_regular_file)
+        else:
+            _copy_regular_file(os.fspath(source), os.fspath(target))
         for pattern in (job_metrics.FILE_NAME, job_metrics.UNSAVED_FILE_NAME):
             for path in earlier.glob(pattern):
                 shutil.copy2(path, self._directory)
@@ -244,29 +244,33 @@ class Workspace:
         if self._spec.models and huggingface.OFFLINE_VARIABLE not in env:
             self._note(huggingface.OFFLINE_NOTICE)
 
-    def collect(self, *, has_run: bool) -> str:
-        """Release the inputs of a job that has ended. Return a summary of its other files."""
+    def collect(self, *, has_run: bool) -> tuple[str, int]:
+        """Release the home and the inputs of a job that has ended. Return ``Outputs.summarize_others``."""
         with self._inputs:
             try:
                 if has_run and self.outputs.has_results:
                     self.outputs.copy_linked_files(self._directory / "copies", self._note)
-                elif has_run and self._spec.output:
-                    self._note(f"The job did not create its output directory, {self._spec.output}.")
             except (ConfigError, OSError) as error:
                 cause = f"{describe_os_error(error, self._root)}." if isinstance(error, OSError) else error
                 self._note(
                     f"Warning: The results may be incomplete, because their links were not copied: {cause}"
                 )
-            finally:
-                for data in self._shared_data:
-                    data.return_to_cache()
-            return self.outputs.summarize_others() if has_run and self._root.is_dir() else ""
+            if has_run and (self._directory / JOB_HOME_FILE).exists():
+                self.outputs.leave_home(self._shipped)
+            files.remove(self._directory / JOB_HOME_FILE)
+            self._shipped.forget()
+            if has_run and self._spec.output and not self.outputs.has_results:
+                self._note(f"The job did not create its output directory, {self._spec.output}.")
+            return self.outputs.summarize_others() if has_run and self._root.is_dir() else ("", 0)
 
-    def delete_other_files(self) -> None:
-        """Delete the directories in the job's directory, except for the results."""
-        self.outputs.delete_others()
+    def trim(self, *, keeps_results: bool, keeps_other_files: bool) -> None:
+        """Delete the directories in the job's directory, except what has not been fetched."""
+        if not keeps_results:
+            with suppress(OSError):  # so that a crash cannot leave a part of them to be fetched
+                self.outputs.move_results_to(self._directory / "deleted")
         for path in list(self._directory.glob("*")):
-            if path.is_dir() and path != self._root:
+            is_needed = path == self._root and (keeps_results or keeps_other_files)
+            if (path.is_dir() or path.name == "deleted") and not is_needed:
                 files.remove_tree(path)
 
     def delete_files(self) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 
 from frogzmq.base.types import PeerId
-from frogzmq.errors import StoreFull
-from frogzmq.fabric.store.disk import Store
 from frogzmq.fleet.remote.worker.downloads import Downloader
 from frogzmq.fleet.remote.worker.job import JobContext
 from frogzmq.fleet.remote.worker.queue.entries import Content, Needs
@@ -18,6 +17,7 @@ from frogzmq.fleet.remote.worker.queue.entries import Content, Needs
 
 @dataclass
 class _Item:
+    is_copied: bool = False
     cancel: threading.Event = field(default_factory=threading.Event)
     holds: ExitStack = field(default_factory=ExitStack)
     is_complete: bool = False
@@ -28,39 +28,55 @@ class _Item:
         self.done_bytes, self.total_bytes = done_bytes, total_bytes
 
 
+_Downloads = deque[tuple[str, _Item]]  # which run one after the other
+
+
 class QueuedFiles:
     """Downloads and holds content. ``in`` tests whether it is complete. Hold the worker's lock to use it.
 
     Args:
-        on_failure: Called with content that cannot be stored, and the reason.
+        on_failure: Called with a digest that cannot be stored, and the reason.
     """
 
-    def __init__(self, context: JobContext, on_failure: Callable[[Content, str], None]) -> None:
+    def __init__(self, context: JobContext, on_failure: Callable[[str, str], None]) -> None:
         self._context = context
         self._on_failure = on_failure
-        self._items: dict[Content, _Item] = {}
+        self._items: dict[str, _Item] = {}  # by digest
 
     def __contains__(self, content: object) -> bool:
-        return content in self._items and self._items[content].is_complete
+        return isinstance(content, tuple) and next(self._incomplete(content), None) is None
+
+    def _incomplete(self, content: Content) -> Iterator[_Item]:
+        items = (self._items.get(digest) or _Item() for digest in content)
+        return (item for item in items if not item.is_complete)
 
     def progress(self, content: Content) -> tuple[int, int]:
-        item = self._items.get(content, _Item())
+        item = next(self._incomplete(content), _Item())
         return item.done_bytes, item.total_bytes
 
-    def keep(self, wanted: Mapping[Content, Needs], me: PeerId) -> None:
-        """Start downloading what is new, and release all other content."""
-        for content in self._items.keys() - wanted.keys():
-            item = self._items.pop(content)
+    def keep(self, wanted: Mapping[str, Needs], me: PeerId) -> None:
+        """Start downloading the digests that are new, and release all others."""
+        for digest in self._items.keys() - wanted.keys():
+            item = self._items.pop(digest)
             item.cancel.set()
             if item.is_complete:
                 item.holds.close()
-        for content, needs in wanted.items():
-            if content not in self._items:
-                item = self._items[content] = _Item()
-                work = partial(self._fetch, needs, item, copy=needs.launcher != me)
-                self._context.in_background(work, partial(self._finish, content, item))
+        launches: defaultdict[Needs, _Downloads] = defaultdict(deque)  # a sweep has content for each line
+        for digest, needs in wanted.items():
+            if digest not in self._items:
+                self._items[digest] = _Item(is_copied=needs.launcher != me)
+                launches[needs].append((digest, self._items[digest]))
+        for needs, downloads in launches.items():
+            self._start_next(needs, downloads)
 
-    def _fetch(self, needs: Needs, item: _Item, *, copy: bool) -> None:
+    def _start_next(self, needs: Needs, downloads: _Downloads) -> None:
+        while downloads and downloads[0][1].cancel.is_set():
+            downloads.popleft()
+        if downloads:
+            work = partial(self._fetch, needs, *downloads[0])
+            self._context.in_background(work, partial(self._finish, needs, downloads))
+
+    def _fetch(self, needs: Needs, digest: str, item: _Item) -> None:
         resources = self._context.resources
         store = resources.store
         downloader = Downloader(
@@ -74,33 +90,24 @@ class QueuedFiles:
             lambda text: None,
         )
 
-        def require(digest: str) -> None:
+        def require() -> None:
             store.check(digest)
             downloader.require(digest)
 
-        for digest in needs.content:
-            item.holds.enter_context(store.hold(digest))
-        for digest in needs.content:
-            downloader.use([digest], "the files of a queued job", partial(require, digest))
-            if copy:
-                _own_chunks(store, digest)
+        item.holds.enter_context(store.hold(digest))
+        downloader.use([digest], "the files of a queued job", require)
+        if item.is_copied:  # a job here may change the files that the store refers to
+            store.own_chunks(digest)
 
-    def _finish(self, content: Content, item: _Item, error: str) -> None:
+    def _finish(self, needs: Needs, downloads: _Downloads, error: str) -> None:
         with self._context.changed:
+            digest, item = downloads.popleft()
             item.is_complete = not error and not item.cancel.is_set()
             if item.is_complete:
                 self._context.ask_workers()
-                return
-            item.holds.close()
-            if not item.cancel.is_set():
-                del self._items[content]
-                self._on_failure(content, error)
-
-
-def _own_chunks(store: Store, digest: str) -> None:
-    """Copy the chunks for which the store refers to a checkout, because a job here may change it."""
-    manifest = store.require_manifest(digest)
-    with suppress(StoreFull), store.writing(manifest, copy=True):
-        for chunk in store.missing(manifest.chunks, owned=True):
-            store.ensure_owned(chunk, store.require_chunk(manifest, chunk))
-        store.commit(manifest, announce=False)
+            else:
+                item.holds.close()
+            if error and not item.cancel.is_set():
+                del self._items[digest]
+                self._on_failure(digest, error)
+            self._start_next(needs, downloads)
