@@ -261,7 +261,7 @@ class Destination:
 
 def job_versions(directory: str, job: str) -> str:
     """Return where an output directory keeps the other versions of a job's files."""
-    return os.path.join(directory, OTHER_VERSIONS, _job_directory(job))
+    return os.fspath(Path(directory, OTHER_VERSIONS, _job_directory(job)))
 
 
 def _has(known: Mapping[str, Fingerprint], path: str, file: Fingerprint) -> bool:

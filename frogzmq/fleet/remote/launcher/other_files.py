@@ -75,10 +75,10 @@ class OtherFilesDelivery(Delivery):
         new = {path: item for path, item in incoming.directories.items() if not (self._path / path).exists()}
         try:
             changes = destination.apply(merge, incoming.staged, new, ())
-            paths = join_names(sorted({"".join(path.partition("/")[:2]) for _, path, _ in merge.writes}))
-            self._report(
-                f"Stored the other files in {self._name}: {changes}{f' ({paths})' if paths else ''}."
-            )
+            names = {"".join(path.partition("/")[:2]) for _, path, _ in {*merge.writes} - {*merge.conflicts}}
+            if names:
+                where = "the working directory" if self._name == "." else self._name
+                self._report(f"Stored the other files in {where}: {changes} ({join_names(sorted(names))}).")
             self._set_aside(merge, incoming.staged, comparison, "would replace your files or another job's")
             if merge.held_back:
                 self._report(
