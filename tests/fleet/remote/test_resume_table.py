@@ -230,6 +230,7 @@ def test_the_same_command_resumes_from_the_newest_whole_checkpoint(cluster, tmp_
     (tmp_path / "loss").write_text(loss, encoding="utf-8")
     with Command(laptop, *arguments, cwd=project) as command:
         wait_until(lambda: (tmp_path / "held-0").exists() or command.process.poll() is not None)
+        assert command.process.poll() is None
         first = (tmp_path / "held-0").resolve()
         [lost] = [worker for worker in workers if not first.is_relative_to(worker.runtime_dir.resolve())]
         lost.stop_worker(signal.SIGKILL)

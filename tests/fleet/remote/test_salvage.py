@@ -51,6 +51,7 @@ ACCELERATE = "model.safetensors optimizer.bin random_states_0.pkl"
         (named("training_args.bin optimizer.pt", directory="checkpoint-4/"), "checkpoint-4"),
         (named(TRAINER, directory="checkpoint-4/") | named("checkpoint-8/config.json"), "checkpoint-8"),
         (named("checkpoint-4/model.safetensors"), ""),
+        (named("seed1/trainer_state.json seed2/config.json"), ""),
         (named(ACCELERATE, directory="state/"), ""),
         (named("state/random_states_1.pkl"), "state"),
         (named("step/__0_0.distcp"), "step"),
@@ -83,6 +84,7 @@ CASES = {
     "leftover": (named("checkpoints/checkpoint_0/random_states_1.pkl"), [SAVED_1], SAVED_1),
     "ranks": (RANKS, [RANKS | named("rank0.pt meta.pt", "8")], RANKS),
     "new ranks": ({}, [named("step-8/rank0.pt step-8/meta.pt x_rank0.json")], named("x_rank0.json")),
+    "adapter": ({}, [named("lora-rank8/model.pt")], named("lora-rank8/model.pt")),
     "numbers": (named("0.pt 1.pt"), [{"0.pt": "2", "1.pt": "1"}], named("0.pt 1.pt")),
     "two writers": ({}, [named("d/left.pt"), named("d/right.pt")], {}),
 }

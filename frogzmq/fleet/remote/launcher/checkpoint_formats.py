@@ -15,6 +15,7 @@ _ARCHIVE_SUFFIXES = (".pt", ".pth", ".ckpt", ".pt.tar", ".pth.tar", ".npz")
 _INSPECTED = (*_ARCHIVE_SUFFIXES, ".bin", ".pkl", ".safetensors", "trainer_state.json")
 # The Trainer and Accelerate write these after the model and the optimizer.
 _LAST_FILES = {"trainer_state.json", "random_states_0.pkl"}
+_STEP_DIRECTORY = re.compile(r"(.*/|)(checkpoint|step|epoch)[-_]?\d+")
 _EARLIER_FILE = re.compile(
     r"(.*/|)(checkpoint-\d+/(training_args\.bin|rng_state(_\d+)?\.pth)|random_states_\d+\.pkl"
     r"|checkpoints/checkpoint_\d+/(model\.safetensors|optimizer\.bin))"
@@ -40,11 +41,9 @@ def find_incomplete(paths: Collection[str], locate: Callable[[str], Path]) -> se
             if path.endswith(_INSPECTED) and _is_cut_short(locate(path), path):
                 incomplete.add(path)
     ended = {directory for directory, names in directories.items() if names & _LAST_FILES}
-    series = {(dirname(directory), without_numbers(directory)) for directory in ended}
+    series = {without_numbers(directory) for directory in ended if _STEP_DIRECTORY.fullmatch(directory)}
     begun = {dirname(path) for path in paths if _EARLIER_FILE.fullmatch(path)}
-    begun |= {
-        directory for directory in directories if (dirname(directory), without_numbers(directory)) in series
-    }
+    begun |= {directory for directory in directories if without_numbers(directory) in series}
     incomplete |= (begun - ended) | (begun & set(map(dirname, incomplete)))
     for directory in {dirname(path) for path in paths if path.endswith(".distcp")}:
         with suppress(OSError):

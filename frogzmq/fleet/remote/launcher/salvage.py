@@ -7,7 +7,7 @@ are cut short, those that may be shards of another step than the rest, and the f
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from posixpath import basename, dirname, splitext
@@ -25,7 +25,8 @@ from frogzmq.fleet.remote.launcher.merging import (
 _STATE_SUFFIXES = {"", ".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".pkl", ".npz", ".tar"}
 _RANDOM_STATE = re.compile(r"(rng_state|random_states)(_\d+)?\.\w+")  # a resume works without them
 _LOG = re.compile(r"\.(log|out|csv|jsonl)$|tfevents")
-_RANK = re.compile(r"(rank|shard|proc|worker|node)[-_=]?\d+|__\d+_\d+(?=\.distcp)")
+_RANK = re.compile(r"(?:rank|shard|proc|worker|node)[-_=]?(\d+)|__\d+_\d+(?=\.distcp)")
+_MIN_LORA_RANK = 4  # from here on, a lone name such as rank8 is more likely a setting than a process
 
 
 def salvage(
@@ -86,12 +87,13 @@ def _find_doubtful_shards(later: Sequence[Choice], snapshot: Digests, machines: 
     writers = defaultdict(set)
     for path, machine in changes.items():
         writers[group(path)].add(machine)
+    sizes = Counter(map(group, {*snapshot, *changes}))
     doubtful = set()
     for path in changes:
         count = len(writers[group(path)])
-        is_shard = (
-            _RANK.search(path) or count > 1 or (path in snapshot and without_numbers(path) in unchanged)
-        )
+        match = _RANK.search(path)
+        has_rank = match and (int(match[1] or 0) < _MIN_LORA_RANK or sizes[group(path)] > 1)
+        is_shard = has_rank or count > 1 or (path in snapshot and without_numbers(path) in unchanged)
         # Only a name with the step in it shows that all machines have written their parts at the same time.
         is_verified = count == machines and path not in snapshot and re.search(r"\d", group(path))
         if is_shard and not is_verified:

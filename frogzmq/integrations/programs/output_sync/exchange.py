@@ -120,7 +120,8 @@ class Synchronizer:
         """Do this machine's work, and return the reports of the ranks that have one."""
         self._cancel.clear()
         task = self._directory.threads.submit(self._attempt, work) if self._is_first else None
-        reports, texts = {}, [_WORKING]
+        reports: dict[int, str] = {}
+        texts = [_WORKING]
         try:
             while _WORKING in texts:
                 own = ""

@@ -67,9 +67,8 @@ def _own_device(group: Any, device_ids: list[int] | None) -> AbstractContextMana
     if device_ids:
         return torch.cuda.device(device_ids[0])
     local_rank = int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count()
-    return torch.cuda.device(
-        (group or dist.group.WORLD).bound_device_id or torch.cuda.current_device() or local_rank
-    )
+    bound = (group or dist.distributed_c10d._get_default_group()).bound_device_id
+    return torch.cuda.device(bound or torch.cuda.current_device() or local_rank)
 
 
 _synchronizers: dict[tuple[int, int], Synchronizer] = {}  # by rank and world size
