@@ -101,7 +101,7 @@ class ShippedFiles:
         return self._tree_or_empty(self._parts[part]), path[len(part) :].removeprefix("/")
 
     def changes(self, root: str, directory: str = "") -> Iterator[str]:
-        """Yield the outermost paths in a ``directory`` of the working directory that were added or changed."""
+        """Yield the outermost added or changed paths in the working directory ``root``."""
         tree, inner = self._locate(directory)
         has_parts = not directory or leads_to(directory, self._parts)
         for entry in list(os.scandir(os.path.join(root, directory))):

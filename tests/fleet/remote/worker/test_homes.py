@@ -406,3 +406,27 @@ def test_an_outdated_model_is_kept_while_another_job_reads_it(project):
         with resources.checkouts.reserve([digest]):
             assert resources.checkouts.get(digest, "model", downloader) != old
         assert read_tree(old) == DATA
+
+
+def test_a_job_that_an_earlier_release_ran_in_its_own_directory_keeps_its_files(project):
+    world, machine = project.world, project.machine
+    write_tree(project.root, {"out/shipped": b"old"})
+    whole = project.add("", apart=["data"])  # the output was part of the project
+    fields = {"project": whole.digest, "project_attributes": whole.attributes}
+    spec = world.launch(machine, world.spec([machine], shares=[project.add("data")], **fields))
+    machine.settle()
+    others = {"model.pt": b"weights", "data/cache": b"cache"}
+    home = write_tree(machine.processes.root, others | {"out/new": b"new"})
+    machine.kill()
+    home.rename(machine.job_dir(spec) / "work")
+    (machine.job_dir(spec) / "home").unlink()
+    machine.start()
+    machine.settle()
+    world.clock.now += 60
+    machine.settle()
+    project.end(machine.processes)
+    assert world.fetch(machine, spec, other_files=True) == others
+    machine.restart()
+    machine.clean()
+    assert world.fetch(machine, spec) == {"shipped": b"old", "new": b"new"}
+    assert others.items() <= world.fetch(machine, spec, other_files=True).items()
