@@ -41,11 +41,9 @@ FIXED = ["--nnodes", "2", "--max-restarts", "1"]
 ELASTIC = ["--nnodes", "2:2", "--max-restarts", "0"]
 
 LOCAL_PATH = "is a path on this machine"
-RESUMING = "The script may resume from them"
 RESTARTS = "--max-restarts has no effect"
-OWN_COPIES = "Each machine gets its own copy of the earlier results in out."
+REPEATED = "they repeated one job"
 IGNORED = "These ignored paths are not shipped: lib/"
-OTHER_FILES = "The job wrote files outside out."
 MISSING_MODULE = "because of the rule `lib/` in .gitignore"
 
 
@@ -58,9 +56,9 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "finished": Case(FIXED, ["0", "0"], "finished", 0, (RESTARTS, OWN_COPIES)),
+    "finished": Case(FIXED, ["0", "0"], "finished", 0, (RESTARTS, REPEATED)),
     "two exit codes": Case(ELASTIC, ["3", "137"], "failed", 3),
-    "missing module": Case(FIXED, ["import", "import"], "failed", 1, (RESTARTS, OWN_COPIES, MISSING_MODULE)),
+    "missing module": Case(FIXED, ["import", "import"], "failed", 1, (RESTARTS, MISSING_MODULE)),
     "one member failed": Case(ELASTIC, ["7", "0"], "finished", 0),
     "stopped": Case(ELASTIC, ["never", "never"], "was stopped", 130),
 }
@@ -91,8 +89,8 @@ def project(cluster, tmp_path_factory):
 @pytest.fixture
 def laptop(cluster, project, monkeypatch):
     monkeypatch.chdir(project)
-    for name in "ab":
-        Path("out", name).unlink(missing_ok=True)
+    for path in ("out/a", "out/b", "notes"):
+        Path(path).unlink(missing_ok=True)
     yield cluster.machines[0]
     cluster.machines[0].frogzmq("stop", "--force", "train.py")
 
@@ -120,10 +118,12 @@ def test_every_launch_method_has_the_same_outcome(laptop, tmp_path, case, method
         text += command.finish(case.exit_code)
 
     assert ending_in(text) == case.ending
-    expected = {LOCAL_PATH, RESUMING, IGNORED, OTHER_FILES, *case.warnings}
-    for warning in (LOCAL_PATH, RESUMING, RESTARTS, OWN_COPIES, IGNORED, OTHER_FILES, MISSING_MODULE):
+    expected = {LOCAL_PATH, IGNORED, *case.warnings}
+    for warning in (LOCAL_PATH, RESTARTS, REPEATED, IGNORED, MISSING_MODULE):
         assert text.count(warning) == (warning in expected), warning
-    assert text.count("warning:") == len(expected & {LOCAL_PATH, RESUMING, RESTARTS, OWN_COPIES})
+    assert text.count("warning:") == len(expected & {LOCAL_PATH, RESTARTS, REPEATED})
+    assert (REPEATED in text.splitlines()[-1]) == (REPEATED in expected)
+    assert Path("notes").exists()
     assert [Path("out", name).read_text() for name in "ab"] == case.codes
     [job] = json.loads(laptop.frogzmq("jobs", "--json", "train.py"))["jobs"]
     assert job["state"] == case.ending.removeprefix("was ")
