@@ -155,9 +155,9 @@ class Incoming:
         skipped |= dict.fromkeys(failed, "this system cannot create the link")
         for link in tree.links.keys() - failed:  # or the copy that stands in for it
             is_copied_directory = files.is_real_directory(root / link)
-            for path in (root / link).rglob("*") if is_copied_directory else [root / link]:
-                if not files.is_real_directory(path):
-                    written[path.relative_to(root).as_posix()] = fingerprint(path).digest
+            for file in (root / link).rglob("*") if is_copied_directory else [root / link]:
+                if not files.is_real_directory(file):
+                    written[file.relative_to(root).as_posix()] = fingerprint(file).digest
         name = self._target.file_name
         digests = {path or name: digest for path, digest in (present | written).items() if _is_result(path)}
         for path in digests.keys() & {path or name for path in written}:

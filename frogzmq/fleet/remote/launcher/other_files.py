@@ -87,9 +87,9 @@ class OtherFilesDelivery(Delivery):
                 )
             if refused:
                 destination.set_aside(refused, incoming.staged, self._job.full_name)
-                names = join_names(f"{choice.path} ({reason})" for choice, reason in refused.items())
+                reasons = join_names(f"{choice.path} ({reason})" for choice, reason in refused.items())
                 self._report(
-                    f"A job may not store these in the project, so they are in {self._aside}: {names}."
+                    f"A job may not store these in the project, so they are in {self._aside}: {reasons}."
                 )
             record.digests = self._complete(versions)
         finally:  # after an interruption, the files that were written must not count as the user's

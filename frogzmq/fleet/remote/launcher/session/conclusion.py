@@ -20,6 +20,8 @@ from frogzmq.fleet.remote.launcher.session import summary
 from frogzmq.fleet.remote.launcher.session.session import Session
 from frogzmq.fleet.remote.launcher.sweeps import NUMBER
 
+_WAITING_STATES = (JobState.QUEUED, JobState.PREPARING)
+
 
 class Destinations(NamedTuple):
     """Where the user wants a job's files. By default, results go where they were launched from."""
@@ -34,8 +36,8 @@ def check_destinations(job: Job | Sweep, destinations: Destinations, follow: boo
         results, others = None, others or results
     if others is not None and others.exists() and not others.is_dir():
         raise ConfigError(f"Cannot store the other files in {others}, because it is not a directory.")
-    is_waiting = isinstance(job, Job) and job.is_active and job.state in (JobState.QUEUED, JobState.PREPARING)
-    if any(destinations) and not follow and is_waiting:
+    is_wanted_now = any(destinations) and not follow
+    if is_wanted_now and isinstance(job, Job) and job.is_active and job.state in _WAITING_STATES:
         raise ConfigError(
             f"Job {job.full_name} is {job.label}, so it has no files yet. Add -f to wait for its results."
         )
