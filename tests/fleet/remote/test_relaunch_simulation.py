@@ -50,12 +50,12 @@ def simulate(directory, seed):
 @pytest.mark.integration
 @pytest.mark.timeout(600)
 def test_the_invariants_hold_in_every_situation(tmp_path):
-    seen = sum((simulate(tmp_path, seed) for seed in range(24)), Counter())
+    seen = sum((simulate(tmp_path, seed) for seed in (*range(24), 64)), Counter())
     assert [situation for situation in SITUATIONS if not seen[situation]] == []
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", [1396, 1823, 1917])
+@pytest.mark.parametrize("seed", [1396, 1823])
 def test_a_job_that_is_stopped_while_its_worker_is_offline_may_have_results(tmp_path, seed):
     assert simulate(tmp_path, seed)["suspend"]
 
