@@ -307,16 +307,20 @@ def run(  # noqa: PLR0913  one parameter per option
         "--gpu-memory": gpu_memory,
         "--max-restarts": max_restarts is not None,
     }
+    _refuse_without_workers(given)
+    from frogzmq.cli.run_locally import LocalRun, run_locally
+
+    local = LocalRun(script, arguments or [], module, job, nnodes, nproc_per_node or 1, node_rank, timeout)
+    raise typer.Exit(run_locally(local._replace(choice=choice), hooks, runtime))
+
+
+def _refuse_without_workers(given: dict[str, object]) -> None:
     for option, value in given.items():
         if value:
             raise ConfigError(
                 f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
                 "script, put it after the script's name."
             )
-    from frogzmq.cli.run_locally import LocalRun, run_locally
-
-    local = LocalRun(script, arguments or [], module, job, nnodes, nproc_per_node or 1, node_rank, timeout)
-    raise typer.Exit(run_locally(local._replace(choice=choice), hooks, runtime))
 
 
 def _last_output(outputs: list[str] | None) -> str | None:

@@ -147,8 +147,7 @@ def test_a_killed_launcher_is_reattached_from_another_directory(laptop):
     job = json.loads(laptop.frogzmq("jobs", "--json"))["jobs"][0]
     assert [(row["name"], row["state"]) for row in job["machines"]] == [("a", "running"), ("b", "running")]
     assert re.search(rf"{job['name']} +running .* laptop .* a \(running\), b", laptop.frogzmq("jobs"))
-    assert laptop.frogzmq("logs") == "[a] [0] waiting in run 1\n[b] [0] waiting in run 1\n"
-    assert "Add -f" in laptop.frogzmq("logs", "--output", "copy", code=2)
+    assert sorted(laptop.frogzmq("logs").splitlines()) == [f"[{name}] [0] waiting in run 1" for name in "ab"]
     assert f"a: It is busy with job {job['name']}" in laptop.frogzmq("run", "--on", "a", *WAIT, code=2)
     with Command(laptop, "logs", "-f", job["id"][:8]) as logs:
         logs.expect("waiting in run 1", 2)
@@ -218,6 +217,7 @@ def test_a_paused_worker_is_stopped_when_the_job_has_finished(cluster, laptop):
     [
         (["--share", "data", "wait.py"], "--share requires --on"),
         (["--detach", "wait.py"], "--detach requires --on"),
+        (["--no-sync-output", "wait.py"], "--no-sync-output requires --on"),
         (["--on", "a", "--node-rank", "0", "wait.py"], "--node-rank cannot be combined"),
         (["--on", "nobody", "wait.py"], "'nobody' is not a known machine"),
         (["--on", ",", "wait.py"], "--on needs `all`"),

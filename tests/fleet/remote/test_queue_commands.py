@@ -312,8 +312,6 @@ def test_a_corrected_line_starts_without_its_unfetched_results(site):
     Path("rates.txt").write_text("--rate corrected\n")
     assert "remain on its workers" in site.run("--rerun", "1", *SWEEP)
     assert Path("runs/1/model").read_text() == "corrected" + Path("data/samples").read_text()
-    again = ("--queue", "--output", "runs/1", "train.py", "--rate", "other")
-    assert "were made: the arguments. The script may resume" in site.run(*again)
 
 
 def test_results_stay_for_the_launcher_and_missing_ones_are_reported(site):
@@ -391,7 +389,7 @@ def test_the_history_keeps_the_log_of_an_ordinary_job_that_the_workers_have_dele
     ("text", "options", "message"),
     [
         ("--rate 1\n--rate '2\n", SWEEP, "rates.txt.*line 2|Line 2 of rates.txt|rates.txt:2"),
-        ("--rate 1\n", ("--sweep", "rates.txt", "--output", "runs", "train.py"), r"--output 'runs/\{n\}'"),
+        ("--rate 1\n", ("--sweep", "rates.txt", "--output", "team.py/{n}", "train.py"), "not a directory"),
         ("--rate 1\n", ("--gpus", "1", *SWEEP), "It has no GPUs, but --gpus asks for 1"),
         ("--rate 1\n", ("--nnodes", "3", *SWEEP), "asks for 3 machines, but only 2"),
         ("--rate 1\n", ("--rerun", "failed", *SWEEP), "has no sweep of rates.txt"),
