@@ -103,10 +103,12 @@ def test_an_older_jobs_files_arrive_without_replacing_a_newer_ones(laptop):
     assert read(laptop.root) == {"model.pt": "2", "plot": "1", f"{ASIDE}/a/model.pt": "1"}
 
 
-def test_a_new_checkpoint_deletes_nothing(laptop):
-    give_back(laptop, laptop.launch(), checkpoint(1))
+def test_a_new_runs_checkpoint_sets_the_manifests_of_a_longer_run_aside(laptop):
+    give_back(laptop, laptop.launch(), checkpoint(9))
     give_back(laptop, laptop.launch(), checkpoint(2))
-    assert read(laptop.root) == checkpoint(1, 2)
+    assert [path.name for path in laptop.root.glob("*/step-*.json")] == ["step-000000000002.json"]
+    [kept] = laptop.root.glob(".frogzmq-other-versions/job=*/files=replaced/*/step-*")
+    assert kept.name == "step-000000000009.json"
 
 
 def test_without_a_machine_the_shards_of_two_jobs_do_not_mix(laptop):

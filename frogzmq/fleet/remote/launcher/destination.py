@@ -203,10 +203,10 @@ class Destination:
             f"is in {job_versions(self._name, job)}."
         )
 
-    def keep_replaced(self, merge: Merge, job: str, live: Collection[str]) -> bool:
-        """Keep the shipped and ``live`` files that the merge would replace. Return whether there are any."""
+    def keep_replaced(self, merge: Merge, job: str, others: Collection[str]) -> bool:
+        """Keep the shipped files and ``others`` that the merge would replace. Return whether it has any."""
         paths = {*merge.deletions, *(choice.path for choice in merge.writes)} & self.local.keys()
-        paths = {path for path in paths if path in live or _has(self._shipped, path, self.local[path])}
+        paths = {path for path in paths if path in others or _has(self._shipped, path, self.local[path])}
         if paths:
             self._copy(paths, self._make_other_versions() / _job_directory(job) / REPLACED)
         return bool(paths)

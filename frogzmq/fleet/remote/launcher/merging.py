@@ -83,6 +83,10 @@ def checkpoint_directories(paths: Iterable[str]) -> set[str]:
     return with_manifests & with_chunks
 
 
+def is_manifest(path: str) -> bool:
+    return bool(_MANIFEST.fullmatch(path))
+
+
 def _directory_of(path: str) -> str | None:
     match = _CHECKPOINT_FILE.fullmatch(path)
     return match[1] if match else None
@@ -101,8 +105,8 @@ def plan_merge(versions: Sequence[Version], base: Digests, local: Mapping[str, L
     for path in sorted({*base, *(path for version in ranked for path in version.files)}):
         if _directory_of(path) not in directories:
             _merge_file(merge, path, ranked, base, local.get(path))
-    merge.writes.sort(key=lambda choice: bool(_MANIFEST.fullmatch(choice.path)))
-    merge.deletions.sort(key=lambda path: not _MANIFEST.fullmatch(path))
+    merge.writes.sort(key=lambda choice: is_manifest(choice.path))
+    merge.deletions.sort(key=lambda path: not is_manifest(path))
     return merge
 
 

@@ -15,7 +15,7 @@ from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.incoming import Incoming
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.live import plan_live
-from frogzmq.fleet.remote.launcher.merging import Choice, Merge, Version, plan_merge
+from frogzmq.fleet.remote.launcher.merging import Choice, Merge, Version, is_manifest, plan_merge
 from frogzmq.fleet.remote.launcher.protected import Protection
 from frogzmq.fleet.remote.launcher.records import DeliveryRecord, LaunchRecord, Records, ReturnedFile
 from frogzmq.fleet.remote.launcher.results import Delivery, snapshot_of
@@ -64,7 +64,8 @@ class OtherFilesDelivery(Delivery):
             merge = plan_live(current, {}, local, incoming.staged, self._unfinished, self._path)
         else:
             merge = plan_merge(current, {}, local)
-            merge.deletions = []
+            # The next launch would resume from the highest step, which may be that of an earlier run.
+            merge.deletions = list(filter(is_manifest, merge.deletions))
         written = {path for version in current for path in version.files}
         if record.missing and not self._is_live:
             _hold_back_parts(merge, returned, written)
@@ -74,6 +75,7 @@ class OtherFilesDelivery(Delivery):
         incoming.select(snapshot_of(key).content for key in versions)
         new = {path: item for path, item in incoming.directories.items() if not (self._path / path).exists()}
         try:
+            destination.keep_replaced(Merge(deletions=merge.deletions), record.job, merge.deletions)
             changes = destination.apply(merge, incoming.staged, new, ())
             names = {"".join(path.partition("/")[:2]) for _, path, _ in {*merge.writes} - {*merge.conflicts}}
             if names:
