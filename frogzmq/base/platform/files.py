@@ -350,6 +350,17 @@ def lock_for_process(fd: int, timeout_s: float) -> bool:
     return _poll(lambda: _implementation.try_lock_for_process(fd), timeout_s)
 
 
+def own_descriptors() -> list[int]:
+    """Return this process's file descriptors. Windows does not list them."""
+    return list(map(int, os.listdir("/dev/fd"))) if os.path.isdir("/dev/fd") else []
+
+
+def has_posix_lock(fd: int) -> bool:
+    """Return whether this process has a record lock through ``fd``. Only Linux shows that."""
+    details = Path(f"/proc/self/fdinfo/{fd}")
+    return details.exists() and b"POSIX" in details.read_bytes()
+
+
 def open_directory_lock(directory: Path, *, follow_symlinks: bool = True) -> int:
     """Return a descriptor with which ``lock`` locks a directory.
 

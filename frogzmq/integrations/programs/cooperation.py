@@ -5,10 +5,10 @@ The local launcher creates the file. Deleting it also works on a full disk.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
+from pathlib import Path
 from typing import Any
 
 from frogzmq.integrations.programs.imports import patch_after_import
@@ -20,8 +20,10 @@ def watch(job_dir: str) -> None:
     """Delete the file once this process uses a ``Team``, a process group of any backend, a store or RPC."""
 
     def note(*_: object) -> None:
+        from frogzmq.base.platform import files
+
         with suppress(OSError):
-            os.remove(os.path.join(job_dir, ALONE_FILE))
+            files.remove(Path(job_dir, ALONE_FILE))
 
     def note_calls(owner: Any, name: str) -> None:
         if stock := getattr(owner, name, None):  # some builds of torch have no RPC

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import re
 import stat
-import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+
+from frogzmq.base.platform import files
 
 _SQLITE_MAGIC = b"SQLite format 3\0"
 _SQLITE_COMPANION = re.compile(r"-(wal|shm|journal)$")
@@ -30,18 +31,13 @@ def find_in_use(root: Path, paths: Iterable[str]) -> set[str]:
 def _locked_files() -> set[tuple[int, int]]:
     """Return their devices and inodes. An open database counts, because it is locked again at any time."""
     locked = set()
-    for fd in map(int, os.listdir("/dev/fd") if os.path.isdir("/dev/fd") else ()):
+    for fd in files.own_descriptors():
         with suppress(OSError):
             info = os.fstat(fd)
-            if stat.S_ISREG(info.st_mode) and (_has_posix_lock(fd) or _is_database(fd)):
+            if stat.S_ISREG(info.st_mode) and (files.has_posix_lock(fd) or _is_database(fd)):
                 locked.add((info.st_dev, info.st_ino))
     return locked
 
 
-def _has_posix_lock(fd: int) -> bool:
-    details = Path(f"/proc/self/fdinfo/{fd}")  # only on Linux
-    return details.exists() and b"POSIX" in details.read_bytes()
-
-
 def _is_database(fd: int) -> bool:
-    return sys.platform != "win32" and os.pread(fd, len(_SQLITE_MAGIC), 0) == _SQLITE_MAGIC
+    return files.read_at(fd, len(_SQLITE_MAGIC), 0) == _SQLITE_MAGIC
