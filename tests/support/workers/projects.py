@@ -101,7 +101,7 @@ WITHOUT_INSTALLATION = [
             "imagenet/test": Link("val"),
         },
         options="--share imagenet",
-        says=["The job wrote files, and it has no --output"],
+        says=["Stored the other files"],
     ),
     Project(
         "timm",
@@ -143,7 +143,7 @@ WITHOUT_INSTALLATION = [
         },
         output="runs",
         options="--share datasets",
-        says=["The job wrote files outside runs", "datasets/ (2 files"],
+        says=["datasets/"],
     ),
     Project(
         "hydra-outputs",
@@ -272,7 +272,7 @@ WITHOUT_INSTALLATION = [
         {".gitignore": "wandb/\ncheckpoints/\n", "notes.txt": "", ".netrc": File("", 0o600)},
         output="checkpoints",
         runs=1,
-        says=["usually hold credentials", "The job wrote files outside checkpoints"],
+        says=["usually hold credentials", "Stored the other files", "not stored in place: notes.txt"],
     ),
     Project(
         "git-submodule",
