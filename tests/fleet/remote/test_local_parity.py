@@ -195,12 +195,9 @@ class User:
     def launch(self, options: str, says: list[str], *, succeeds: bool = True) -> str:
         output = ["--output", self.project.output] * bool(self.project.output)
         arguments = ["--env", f"PROBE_HIDES={self.home}", *output, *shlex.split(options), *self.command]
-        has_results = bool(output) and (self.root / self.project.output).exists()
         text = self.frogzmq("run", "--on", "a", *arguments, succeeds=succeeds)
         assert [part for part in says if part not in text] == []
         warnings = re.findall(r"(?i)warning: .*", text)
-        if has_results:  # the second run follows an edit
-            says = [*says, "The script may resume from them"]
         assert [line for line in warnings if not any(part in line for part in says)] == []
         return text
 
