@@ -386,3 +386,12 @@ def test_an_outdated_log_stays_while_a_rank_has_it_open(job):
         job.barrier()
         file.write("b")
     assert directories(job) == [{"log": "0a"}, {"log": "0b"}, {}]
+
+
+def test_a_barrier_does_not_move_the_position_of_an_open_file(job):
+    job.launch({"log": ""})
+    with (job.a.out / "log").open("wb", buffering=0) as file:
+        file.write(b"first ")
+        job.barrier()
+        file.write(b"second")
+    assert read(job.a.out) == {"log": "first second"}
