@@ -1,12 +1,14 @@
 """What a job writes outside its output comes back, but never changes the user's code or data."""
 
 import os
+from unittest.mock import Mock
 
 import pytest
 from support.workers.deliveries import ASIDE, Laptop, checkpoint, dated, link, read, write
 from support.workers.launches import A, B
 
 from frogzmq.fabric.wire.launch import SweepLine
+from frogzmq.fleet.remote.launcher import other_files
 from frogzmq.fleet.remote.launcher.other_files import OtherFilesDelivery
 from frogzmq.fleet.remote.project import OTHER_VERSIONS
 
@@ -14,7 +16,8 @@ TORCH_FILE = "PK\x03\x04 tensors"
 
 
 @pytest.fixture
-def laptop(tmp_path):
+def laptop(tmp_path, monkeypatch):
+    monkeypatch.setattr(other_files, "time", Mock(time=Mock(return_value=0.0)))  # before every launch
     laptop = Laptop(tmp_path)
     with laptop.store:
         yield laptop
@@ -38,6 +41,14 @@ def test_a_job_creates_files_and_replaces_only_unedited_ones_of_a_job(laptop):
     assert in_place(laptop.root) == kept | {"model.pt": "3"}
     assert read(laptop.root / OTHER_VERSIONS / "job=train.py-333333/a") == {"notes": "3", "config.yaml": "3"}
     assert laptop.delivery.received == {A: True}
+
+
+@pytest.mark.parametrize(("ignored", "stored_at"), [(["logs"], 0.0), ([], 9.0)], ids=["ignored", "late"])
+def test_a_file_that_the_next_job_was_not_sent_is_kept_when_it_is_replaced(laptop, ignored, stored_at):
+    other_files.time.time.return_value = stored_at
+    give_back(laptop, laptop.launch(), {"logs/version_0/last.ckpt": "1"})
+    give_back(laptop, laptop.launch(ignored=ignored), {"logs/version_0/last.ckpt": "2"})
+    assert read(laptop.root) == {"logs/version_0/last.ckpt": "2", f"{ASIDE}/logs/version_0/last.ckpt": "1"}
 
 
 def test_a_copy_of_the_users_file_does_not_make_it_the_jobs(laptop):

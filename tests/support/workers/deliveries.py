@@ -67,13 +67,14 @@ class Laptop:
         self.offline = []
         self.messages = []
 
-    def launch(self, shares=()) -> int:
+    def launch(self, shares=(), ignored=()) -> int:
         number = next(self.numbers)
         shipped = (path for path in self.out.rglob("*") if path.is_symlink() or path.is_file())
         names = [path.relative_to(self.out).as_posix() for path in shipped]
         names = [name for name in names if OTHER_VERSIONS not in name]
         self.records.save_launch(str(number) * 32, self.root, self.out.name, names)
         project = records.ProjectRecord(root=str(self.root), search_path=[], shipped_apart=list(shares))
+        project.ignored = list(ignored)
         self.records.save_project(str(number) * 32, project)
         return number
 

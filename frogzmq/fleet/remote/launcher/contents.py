@@ -108,6 +108,7 @@ class Contents:
     outputs: dict[int, ShippedOutput]  # by the line of a sweep; 0 for any other job
     env: dict[str, str]
     ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
+    ignored_paths: list[str]  # the outermost ones
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
     local_environment: LocalEnvironment | None = None
 
@@ -189,6 +190,7 @@ def check_contents(
         outputs=results,
         env=variables,
         ignored=preflight.describe_ignored(selection.ignored, shipped),
+        ignored_paths=selection.ignored,
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
         local_environment=local,
     )

@@ -197,11 +197,16 @@ class Destination:
                 unseen.append(path)
         if {*merge.deletions, *(choice.path for choice in merge.writes)}.isdisjoint(unseen):
             return
-        self._copy(unseen, self._make_other_versions() / _job_directory(job))
+        where = self.keep(unseen, job)
         self._report(
             f"warning: These results replace those of job {job}, which this job did not start from. A copy "
-            f"is in {job_versions(self._name, job)}."
+            f"is in {where}."
         )
+
+    def keep(self, paths: Iterable[str], job: str) -> str:
+        """Copy files that ``job`` has delivered to its other versions, and return where those are."""
+        self._copy(paths, self._make_other_versions() / _job_directory(job))
+        return job_versions(self._name, job)
 
     def keep_replaced(self, merge: Merge, job: str, others: Collection[str]) -> bool:
         """Keep the shipped files and ``others`` that the merge would replace. Return whether it has any."""

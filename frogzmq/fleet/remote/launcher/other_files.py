@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
+import time
+from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -76,6 +78,7 @@ class OtherFilesDelivery(Delivery):
         new = {path: item for path, item in incoming.directories.items() if not (self._path / path).exists()}
         try:
             destination.keep_replaced(Merge(deletions=merge.deletions), record.job, merge.deletions)
+            self._keep_unseen(merge, returned)
             changes = destination.apply(merge, incoming.staged, new, ())
             names = {"".join(path.partition("/")[:2]) for _, path, _ in {*merge.writes} - {*merge.conflicts}}
             if names:
@@ -99,9 +102,28 @@ class OtherFilesDelivery(Delivery):
             info = self._job.info
             place = (info.sweep.id, info.sweep.line) if info.sweep else ("", 0)
             for path, file in record.files.items():
-                returned[path] = ReturnedFile(file, info.full_name, info.created_at, *place)
+                returned[path] = ReturnedFile(file, info.full_name, info.created_at, time.time(), *place)
             self._records.save_returned(self._path, returned)
             self._records.save_delivery(self._record_key(), record, self.KIND)
+
+    def _keep_unseen(self, merge: Merge, returned: Mapping[str, ReturnedFile]) -> None:
+        """Copy the earlier jobs' files that are replaced although this job was not sent them."""
+        info = self._job.info
+        project = self._records.project(launch_id(info))
+        ignored = tuple(f"{path}/" for path in project.ignored) if project else ""
+        unseen = defaultdict(list)
+        for _, path, _ in merge.writes:
+            file = returned.get(path) if path in self._destination.local else None
+            if file is None or file.job == info.full_name:
+                continue
+            if file.stored_at > info.created_at or f"{path}/".startswith(ignored):
+                unseen[file.job].append(path)
+        for job, paths in unseen.items():
+            where = self._destination.keep(paths, job)
+            self._report(
+                f"warning: This job replaces files of job {job} that it was not sent, because they are "
+                f"ignored or arrived later: {join_names(paths)}. A copy is in {where}."
+            )
 
     def _may_replace(self, returned: ReturnedFile) -> bool:
         """Return False for the file of a newer job, or of another line of the same sweep."""

@@ -92,6 +92,7 @@ class ProjectRecord(_Record):
     search_path: list[str]  #: The directories in it from which the script may import.
     shipped_apart: list[str]  #: The shared paths and the output directory.
     sync_output: bool = False
+    ignored: list[str] = []  #: The outermost paths that were not shipped because of an ignore rule.
 
 
 class RootRecord(_Record):
@@ -107,6 +108,7 @@ class ReturnedFile(NamedTuple):
     file: Fingerprint
     job: str  #: The job's full name.
     created_at: float
+    stored_at: float  #: When it arrived. A job that was launched before that has not seen it.
     sweep: str = ""  #: The id of the job's sweep.
     line: int = 0
 

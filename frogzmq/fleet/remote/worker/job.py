@@ -268,8 +268,8 @@ class Job:
         if are_results and self.record.results and not outputs.has_results:
             export.reply = outputs.export_copy(self.record.results)
             return
-        spare_space.release_if_needed(self._context.resources.directory)
-        reply = outputs.export(export.report, other_files=other_files, is_live=is_live)
+        add = partial(outputs.export, export.report, other_files=other_files, is_live=is_live)
+        reply = add() if is_live else spare_space.using(self._context.resources.directory, add)
         if are_results:
             point = self.workspace.synced.export(is_interrupted=self.record.is_interrupted)
             reply = reply.model_copy(update={"synchronized": point})

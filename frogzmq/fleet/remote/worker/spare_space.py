@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 from frogzmq.base.files import disk_of
 from frogzmq.base.platform import files
+from frogzmq.errors import FrogError
 from frogzmq.fabric.store import space
+
+T = TypeVar("T")
 
 # Reserved so that results can be fetched from a full disk.
 SPARE_BYTES = 16 << 20  # for the store's index, which needs about 1 MiB for each GiB of results
@@ -28,7 +33,14 @@ def allocate(directory: Path) -> None:
             files.remove(path)
 
 
-def release_if_needed(directory: Path) -> None:
+def using(directory: Path, action: Callable[[], T]) -> T:
+    """Call ``action``, and give it the file's space if the disk or the quota has too little."""
+    if disk_of(directory).free >= SPARE_BYTES:
+        try:
+            return action()
+        except FrogError:
+            if space.measure(directory, SPARE_BYTES).free >= SPARE_BYTES:  # only a write reveals a quota
+                raise
     with suppress(OSError):
-        if (directory / _NAME).exists() and space.measure(directory, SPARE_BYTES).free < SPARE_BYTES:
-            files.remove(directory / _NAME)
+        files.remove(directory / _NAME)
+    return action()

@@ -83,8 +83,8 @@ def test_spare_space_is_released_only_on_a_full_disk(resources, job_dir, monkeyp
     workspace = Workspace(job_dir, SPEC, resources, Mock(), Mock())
     workspace.prepare(STARTED)
     workspace.collect(has_run=False)
-    spare_space.release_if_needed(resources.directory)
+    spare_space.using(resources.directory, Mock())
     assert size_on_disk(resources.directory) >= spare_space.SPARE_BYTES
-    monkeypatch.setattr(spare_space.space, "disk_of", lambda path: Mock(free=0))
-    spare_space.release_if_needed(resources.directory)
+    monkeypatch.setattr(spare_space, "disk_of", lambda path: Mock(free=0))
+    spare_space.using(resources.directory, Mock())
     assert size_on_disk(resources.directory) < spare_space.SPARE_BYTES

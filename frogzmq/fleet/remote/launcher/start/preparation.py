@@ -264,7 +264,7 @@ def _record_launch(records: Records, spec: JobSpec, contents: Contents, expected
     apart = [share.name for share in contents.shares]
     apart += contents.output_paths
     project = ProjectRecord(root=str(contents.root), search_path=contents.search_path, shipped_apart=apart)
-    project.sync_output = spec.sync_output
+    project.sync_output, project.ignored = spec.sync_output, contents.ignored_paths
     records.save_project((spec.sweep or spec).id, project)
     if contents.output:
         peers: list[str] = [machine.peer for machine in expected]
