@@ -71,7 +71,7 @@ from safetensors.torch import load_file
 from torch.distributed.tensor import Shard, distribute_tensor
 
 dist.init_process_group("gloo")
-weight = distribute_tensor(torch.arange(4), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
+weight = distribute_tensor(torch.arange(4.0), dist.init_device_mesh("cpu", (2,)), [Shard(0)])
 writer = dcp.HuggingFaceStorageWriter("out", save_distributed=True, enable_consolidation=True)
 dcp.save({"weight": weight}, storage_writer=writer)
 print("exported", load_file(next(Path("out").glob("model*.safetensors")))["weight"].tolist())
@@ -232,10 +232,18 @@ def test_a_file_that_cannot_arrive_is_not_read_in_its_outdated_version(launch):
     assert Path("out/model").read_text("utf-8") == "new"
 
 
+def test_a_returned_file_beside_the_script_is_not_read_in_its_outdated_version(launch):
+    with launch("open('model', 'w').write('old')", "", on="a") as command:
+        command.finish()
+    with launch(OUTDATED.replace("out/model", "model"), "") as command:
+        assert "Only --output is synchronized" in command.finish()
+    assert Path("model").read_text("utf-8") == "new"
+
+
 def test_a_save_is_consolidated_after_all_shards_have_arrived(launch):
     pytest.importorskip("safetensors")
     with launch(CONSOLIDATED, "--output out") as command:
-        assert command.finish().count("exported [0, 1, 2, 3]") == 2
+        assert command.finish().count("exported [0.0, 1.0, 2.0, 3.0]") == 2
 
 
 @pytest.mark.parametrize(
