@@ -77,12 +77,12 @@ def scan(scope: Scope, private_dirs: Iterable[Path], warn: Callable[[str], None]
 
 
 def inner_target(root: str, path: str) -> str | None:
-    """Return the target of the link ``path``, if it is relative and stays inside the directory ``root``."""
+    """Return the relative target of the link ``path``, if it stays inside the directory ``root``."""
     absolute = os.path.join(root, path)
     target = os.readlink(absolute).replace(os.sep, "/")
     parent, resolved = os.path.dirname(absolute), os.path.realpath(absolute)
     is_behind_link = os.path.realpath(parent) != os.path.normpath(parent)
-    if os.path.isabs(target) or is_behind_link or not _contains(root, resolved):
+    if is_behind_link or not _contains(root, resolved):
         return None
     candidates = (target, os.path.relpath(resolved, parent).replace(os.sep, "/"))
     return next((candidate for candidate in candidates if listing.is_inner_link(path, candidate)), None)

@@ -135,6 +135,8 @@ class JobSpec(WireModel):
     recipe: Recipe = Field(default={})  #: The digests of its files. Its workers add that of its arguments.
     written_files: Annotated[list[RelativePath], Field(max_length=limits.RECIPE_ENTRIES)] = Field(default=[])
     """Shipped files that earlier launches of this job have written. A team does not count them as inputs."""
+    returned_files: Annotated[list[RelativePath], Field(max_length=limits.RECIPE_ENTRIES)] = Field(default=[])
+    """Shipped files from earlier jobs, which a machine removes at a barrier if another has changed them."""
     sync_output: bool = False  #: Whether the machines exchange their changes to ``output`` at barriers.
     is_sync_optional: bool = False  #: Whether the job continues if they cannot.
 

@@ -42,6 +42,10 @@ _LOG = re.compile(
 _PEFT_CONFIG = "adapter_config.json"  # Its lists are sets, in an order that differs between processes.
 
 
+def is_log(path: str) -> bool:
+    return bool(_LOG.search(path))
+
+
 class Comparison:
     """Compares the machines' ``versions`` of the results. Create it before any staged file is moved.
 
@@ -60,7 +64,7 @@ class Comparison:
         machines = {version.machine for version in self._complete}
         matter = [choice for choice in differing if not self._is_equivalent(choice, staged)]
         self._routine = {choice.path for choice in differing} - {choice.path for choice in matter}
-        results = [choice for choice in matter if not _LOG.search(choice.path)]
+        results = [choice for choice in matter if not is_log(choice.path)]
         self._disagreeing = [choice for choice in results if choice.machine in machines]
         self._unfinished = [choice for choice in results if choice.machine not in machines]
 

@@ -81,6 +81,8 @@ class Outputs:
             if not _has_links(root):
                 return
             found = self._scan_results(warn)
+            for path, target in found.links.items():
+                _make_relative(root / path, target, staging.with_suffix(".link"))
             incomplete = {parent for path in found.unusable for parent in _prefixes(path)}
             followed = {*found.followed}
             links = followed - incomplete  # a copy would lack the files that cannot be sent
@@ -196,6 +198,14 @@ def _has_links(directory: str | Path) -> bool:
             return any(entry.is_symlink() or (entry.is_dir() and _has_links(entry.path)) for entry in entries)
     except OSError as error:
         return not isinstance(error, NotADirectoryError)
+
+
+def _make_relative(link: Path, target: str, temporary: Path) -> None:
+    """Give a link its relative ``target``, so that it survives a move of its directory."""
+    if os.readlink(link).replace(os.sep, "/") != target:
+        files.remove(temporary)
+        files.create_link(temporary, Path(target), is_directory=link.is_dir())
+        files.replace(temporary, link)
 
 
 def _is_cache(directory: Path) -> bool:

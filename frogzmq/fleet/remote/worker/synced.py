@@ -15,6 +15,7 @@ from frogzmq.fabric.wire.outputs import MAX_DELETED, SyncPoint, SyncRecord
 from frogzmq.fleet.remote.snapshots import add_entries
 from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE, startup_path
 from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
+from frogzmq.integrations.programs.output_sync.returned import record_returned
 
 
 class SyncedOutput:
@@ -32,6 +33,9 @@ class SyncedOutput:
     def prepare(self, env: Mapping[str, str]) -> dict[str, str]:
         """Make the shipped files the first snapshot, and return the variables to add to ``env``."""
         variables = {"PYTHONPATH": startup_path(env)}  # every job has some hooks
+        if self._spec.returned_files:
+            record_returned(self._job_dir, self._spec.returned_files)
+            variables[SYNC_OUTPUT_VARIABLE] = ""
         if not self._spec.sync_output:
             return variables
         directory = self._directory()

@@ -8,6 +8,7 @@ import unicodedata
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.store import listing
 from frogzmq.fabric.wire.launch import JobSpec
 from frogzmq.fleet.remote.accelerators import selects_devices
 from frogzmq.integrations.programs.hooks import Hooks
@@ -65,6 +66,9 @@ def _check_directories(spec: JobSpec) -> None:
         _check_path("output directory", spec.output)
     if spec.shipped_output and (not spec.output or spec.shipped_output.name != spec.output):
         raise ConfigError("The job's shipped output does not belong to its output directory.")
+    for path in spec.returned_files:
+        if listing.path_problem(path):
+            raise ConfigError(f"The returned file {path[:200]!r} must be inside the working directory.")
     for share in spec.shares:
         _check_path("shared path", share.name)
     for model in spec.models:

@@ -21,6 +21,7 @@ from frogzmq.integrations.programs.job_paths import translating_paths
 
 if TYPE_CHECKING:
     from frogzmq.integrations.programs.output_sync.exchange import Synchronizer
+    from frogzmq.integrations.programs.output_sync.returned import ReturnedCopies
 
 Function = Callable[..., Any]
 
@@ -99,21 +100,33 @@ def _synchronizer(group: Any) -> Synchronizer:
 
 def _synchronize(group: Any, device_ids: list[int] | None = None) -> None:
     with _own_device(group, device_ids), suppress(_Declined):
-        synchronizer = _synchronizer(group)
-        synchronizer.run(partial(_gather, group))
-        if synchronizer.outdated:
-            _explain_missing_files(synchronizer)
+        if os.environ[SYNC_OUTPUT_VARIABLE]:
+            synchronizer = _synchronizer(group)
+            synchronizer.run(partial(_gather, group))
+            if synchronizer.outdated:
+                _explain_missing_files(synchronizer)
+        _returned_copies().remove_outdated(partial(_gather, group))
+        if _returned_copies().outdated:
+            _explain_missing_files(_returned_copies())
 
 
 @cache
-def _explain_missing_files(synchronizer: Synchronizer) -> None:
+def _returned_copies() -> ReturnedCopies:
+    from frogzmq.fabric.config import WORKER_JOB_VARIABLE
+    from frogzmq.integrations.programs.output_sync.returned import ReturnedCopies
+
+    return ReturnedCopies(Path(os.environ[WORKER_JOB_VARIABLE]))
+
+
+@cache
+def _explain_missing_files(copies: Synchronizer | ReturnedCopies) -> None:
     """Give the cause if this process opens a file that has not arrived."""
 
     def check(event: str, args: tuple[Any, ...]) -> None:
         if event == "open" and not isinstance(args[0], int) and not args[2] & os.O_CREAT:
             path = os.path.abspath(os.fsdecode(args[0]))
-            if path in synchronizer.outdated and not os.path.lexists(path):
-                cause = f"Another machine has written this file. {synchronizer.problem} No such file here"
+            if path in copies.outdated and not os.path.lexists(path):
+                cause = f"Another machine has written this file. {copies.problem} No such file here"
                 raise FileNotFoundError(errno.ENOENT, cause, os.fspath(args[0]))
 
     sys.addaudithook(check)
@@ -180,6 +193,10 @@ def _synchronizing_save(stock: Function) -> Function:
         group, writer = arguments.get("process_group"), arguments["storage_writer"]
         if arguments.get("no_dist") or not _stops_program() or not _has_all_ranks(group):
             return stock(*args, **kwargs)
+        if not os.environ[SYNC_OUTPUT_VARIABLE]:  # the job has returned files, but no output
+            result = stock(*args, **kwargs)
+            _synchronize(group)
+            return result
         with _own_device(group, None):
             synchronizer = _synchronizer(group)
         synchronizer.mark_incomplete(True)

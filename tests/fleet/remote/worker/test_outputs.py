@@ -96,6 +96,18 @@ def test_an_output_directory_that_leads_outside_is_refused_and_left_alone(world,
     assert (root.exists(), read_tree(outside)) == (False, {"model": b"1"})
 
 
+def test_an_absolute_link_within_the_results_stays_a_link(world, tmp_path):
+    [machine] = world.workers
+    spec = world.launch(machine, world.spec([machine]))
+    machine.settle()
+    root = machine.processes.root
+    write(root, {"out/step-2/model": b"2"}, {"out/latest": root / "out/step-2"})
+    machine.processes.exit(0)
+    machine.settle()
+    assert world.fetch(machine, spec) == {"step-2/model": b"2"}
+    assert os.readlink(tmp_path / "fetched/latest") == "step-2"
+
+
 def test_a_crash_while_links_are_copied_loses_nothing(world, tmp_path):
     for count in itertools.count():
         root, staging = tmp_path / str(count) / "work", tmp_path / str(count) / "copies"

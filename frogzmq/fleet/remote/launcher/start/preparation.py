@@ -17,6 +17,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.config import environment, locate_runtime_dir, state_dir
 from frogzmq.fabric.store.disk import Store
+from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import JobSpec
 from frogzmq.fleet.commands import DEFAULT_MAX_RESTARTS
 from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
@@ -29,6 +30,7 @@ from frogzmq.fleet.remote.launcher.contents import (
     output_path,
 )
 from frogzmq.fleet.remote.launcher.destination import job_versions
+from frogzmq.fleet.remote.launcher.differences import is_log
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.fetching import (
     fetch_previous_other_files,
@@ -193,16 +195,27 @@ def _check_sync_output(spec: JobSpec, contents: Contents, has_team: bool) -> Non
 def _check_stored_runs(
     records: Records, specs: list[JobSpec], contents: Contents, options: LaunchOptions
 ) -> list[JobSpec]:
-    """Refuse to continue an edited run, and return the jobs with the files that do not count as edits."""
+    """Refuse to continue an edited run, and return the jobs with the files that earlier ones wrote."""
     if options.has_team(contents) or specs[0].elastic:
         names = {spec.name for spec in specs}
         written = mark_returned_files(contents.root, records.returned(contents.root), names)
         specs = [spec.model_copy(update={"written_files": written}) for spec in specs]
+    elif options.sync_output is not False:
+        returned = _returned_files(records, contents)
+        specs = [spec.model_copy(update={"returned_files": returned}) for spec in specs]
     if options.is_queued or options.detach:  # otherwise the script's own, exact answer arrives soon
         for spec in specs:
             output = contents.output_of(spec)
             refuse_edited_run(contents.root, spec, output.local, output.paths())
     return specs
+
+
+def _returned_files(records: Records, contents: Contents) -> list[str]:
+    """Return the largest shipped files that jobs have returned, except for logs, which ranks may share."""
+    returned = records.returned(contents.root)
+    entries = [source.entry for source in contents.project.sources if source.entry.path in returned]
+    paths = [entry.path for entry in sorted(entries, key=lambda entry: -entry.size) if not is_log(entry.path)]
+    return [path for path in paths if len(path) <= limits.NAME_CHARS][: limits.RECIPE_ENTRIES]
 
 
 def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:

@@ -190,7 +190,10 @@ class SweepPlan:
             display.say("The sweep has no --output, so a line that runs again starts without its results.")
         elif self._is_output_common:
             local = sweeps.line_output(line.output, "N")
-            display.say(f"Each line has its own {line.output}. That of line N comes back as {local}.")
+            display.say(
+                f"Each line has its own {line.output}, which is {local} here for line N. It does not get "
+                f"anything else that {line.output} holds."
+            )
         elif not any(sweeps.NUMBER in word or line.output in word for word in patterns):
             display.say(
                 f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
