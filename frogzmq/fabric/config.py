@@ -126,7 +126,7 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "none",
     ),
     "FROGZMQ_SYNC_OUTPUT": (
-        "The output of a job that synchronizes it, as a relative path, or empty if it has none. Workers set this.",
+        "The relative path of the output that a job synchronizes, if it has one. Workers set this.",
         "none",
     ),
     "FROGZMQ_RESTARTED": (

@@ -355,6 +355,11 @@ def own_descriptors() -> list[int]:
     return list(map(int, os.listdir("/dev/fd"))) if os.path.isdir("/dev/fd") else []
 
 
+def peek(fd: int, size: int) -> bytes:
+    """Return the start of a file without moving its position. On Windows, which cannot, that is empty."""
+    return b"" if sys.platform == "win32" else os.pread(fd, size, 0)
+
+
 def has_posix_lock(fd: int) -> bool:
     """Return whether this process has a record lock through ``fd``. Only Linux shows that."""
     details = Path(f"/proc/self/fdinfo/{fd}")

@@ -40,4 +40,4 @@ def _locked_files() -> set[tuple[int, int]]:
 
 
 def _is_database(fd: int) -> bool:
-    return files.read_at(fd, len(_SQLITE_MAGIC), 0) == _SQLITE_MAGIC
+    return files.peek(fd, len(_SQLITE_MAGIC)) == _SQLITE_MAGIC
