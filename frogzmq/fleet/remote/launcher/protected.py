@@ -65,7 +65,7 @@ class Protection:
         if _LOADED.match(name) or _fold(path).startswith("requirements/"):
             return "code"
         if _fold(path) in self._apart or self._is_output(location):
-            return "shared data or an output"
+            return "under --share or --output, now or in an earlier launch"
         if os.path.islink(location):
             return "behind a link"
         if os.path.isdir(location) and (is_environment(location) or os.path.lexists(location / KEY_FILE)):

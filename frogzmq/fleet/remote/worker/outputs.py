@@ -24,10 +24,12 @@ from frogzmq.fleet.remote.snapshots import Snapshot, add_snapshot
 from frogzmq.fleet.remote.worker.homes import make_parents, move_content
 from frogzmq.fleet.remote.worker.live_files import add_live_snapshot
 from frogzmq.fleet.remote.worker.processes import files_being_written
+from frogzmq.fleet.remote.worker.records import HOME_RECORD
 from frogzmq.fleet.remote.worker.shipped import ShippedFiles
 from frogzmq.fleet.remote.worker.validation import resolve_inside
 
 SUMMARY_CHARS = 400
+PARENT_DIRECTORY = ".parent-directory"  # among the other files, for what a job has written to ``..``
 
 
 class Outputs:
@@ -112,6 +114,9 @@ class Outputs:
             for path in list(shipped.changes(os.fspath(home))):
                 make_parents(target, path)
                 move_into(home / path, target / path)
+            for stray in set(home.parent.iterdir()) - {home, home.with_name(HOME_RECORD)}:
+                (target / PARENT_DIRECTORY).mkdir(exist_ok=True)
+                move_into(stray, target / PARENT_DIRECTORY / stray.name)
         except OSError:  # the disk may be full, and this needs no space
             if home.exists():
                 move_into(home, target)

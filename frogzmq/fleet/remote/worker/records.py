@@ -18,6 +18,7 @@ from frogzmq.fabric.wire.runs import TrainingReport
 from frogzmq.fleet.remote.snapshots import Snapshot
 
 MAX_PAST_JOBS = 8192
+HOME_RECORD = "home.json"
 NAME_CHARS = 12  # of a job's id, in the name of its directory
 
 
@@ -131,11 +132,11 @@ class HomeRecord(BaseModel):
     @classmethod
     def load(cls, home: Path) -> HomeRecord:
         with suppress(OSError, ValidationError):
-            return cls.model_validate_json((home / "home.json").read_bytes())
+            return cls.model_validate_json((home / HOME_RECORD).read_bytes())
         return cls()
 
     def save(self, home: Path) -> None:
-        write_atomic(home / "home.json", self.model_dump_json(), "record of the project's home", private=True)
+        write_atomic(home / HOME_RECORD, self.model_dump_json(), "record of the project's home", private=True)
 
 
 class _PastJobsFile(BaseModel):

@@ -281,6 +281,15 @@ def test_an_output_behind_a_link_of_the_project_is_where_the_link_leads(project)
         assert project.machine.status(job.spec).other_files == ""
 
 
+def test_what_a_job_writes_to_its_parent_directory_is_among_its_other_files(project):
+    job = project.start()
+    write_tree(job.root.parent, {"checkpoints/model": b"1"})
+    project.end(job)
+    assert not (project.start().root.parent / "checkpoints").exists()
+    others = project.world.fetch(project.machine, job.spec, other_files=True)
+    assert others == {".parent-directory/checkpoints/model": b"1"}
+
+
 def test_a_result_that_is_a_hard_link_to_shared_data_is_safe_from_the_next_job(project):
     job = project.start()
     (job.root / "out").mkdir()
