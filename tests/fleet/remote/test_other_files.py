@@ -114,9 +114,10 @@ def test_an_older_jobs_files_arrive_without_replacing_a_newer_ones(laptop):
     assert read(laptop.root) == {"model.pt": "2", "plot": "1", f"{ASIDE}/a/model.pt": "1"}
 
 
-def test_a_new_runs_checkpoint_sets_the_manifests_of_a_longer_run_aside(laptop):
+@pytest.mark.parametrize("written", [checkpoint(2), {"ckpt/step-000000000002.json": "has no new chunks"}])
+def test_a_new_runs_checkpoint_sets_the_manifests_of_a_longer_run_aside(laptop, written):
     give_back(laptop, laptop.launch(), checkpoint(9))
-    give_back(laptop, laptop.launch(), checkpoint(2))
+    give_back(laptop, laptop.launch(), written)
     assert [path.name for path in laptop.root.glob("*/step-*.json")] == ["step-000000000002.json"]
     [kept] = laptop.root.glob(".frogzmq-other-versions/job=*/files=replaced/*/step-*")
     assert kept.name == "step-000000000009.json"

@@ -17,7 +17,7 @@ from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.incoming import Incoming
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.live import plan_live
-from frogzmq.fleet.remote.launcher.merging import Choice, Merge, Version, is_manifest, plan_merge
+from frogzmq.fleet.remote.launcher.merging import Choice, LocalFile, Merge, Version, is_manifest, plan_merge
 from frogzmq.fleet.remote.launcher.protected import Protection
 from frogzmq.fleet.remote.launcher.records import DeliveryRecord, LaunchRecord, Records, ReturnedFile
 from frogzmq.fleet.remote.launcher.results import Delivery, snapshot_of
@@ -62,13 +62,12 @@ class OtherFilesDelivery(Delivery):
         returned = self._records.returned(self._path)
         replaceable = {path: file.file for path, file in returned.items() if self._may_replace(file)}
         local = destination.read(current, replaceable)
+        written = {path for version in current for path in version.files}
         if self._is_live:
             merge = plan_live(current, {}, local, incoming.staged, self._unfinished, self._path)
         else:
             merge = plan_merge(current, {}, local)
-            # The next launch would resume from the highest step, which may be that of an earlier run.
-            merge.deletions = list(filter(is_manifest, merge.deletions))
-        written = {path for version in current for path in version.files}
+            merge.deletions = _outdated_manifests(merge, local, written, self._path)
         if record.missing and not self._is_live:
             _hold_back_parts(merge, returned, written)
         protection = self._protection(returned)
@@ -142,6 +141,16 @@ class OtherFilesDelivery(Delivery):
         apart = [path for path in (root.shipped_apart if root else ()) if os.path.lexists(self._path / path)]
         apart += [*(project.shipped_apart if project else ()), self._job.info.output]
         return Protection(self._path, apart, self._records.result_directories())
+
+
+def _outdated_manifests(
+    merge: Merge, local: Mapping[str, LocalFile], written: set[str], root: Path
+) -> list[str]:
+    """Find the earlier jobs' manifests beside a Team's new ones. The next launch would resume the highest."""
+    directories = {posixpath.dirname(path) for _, path, _ in merge.writes if is_manifest(path)}
+    checkpoints = {directory for directory in directories if (root / directory / "chunks").is_dir()}
+    manifests = [path for path, file in local.items() if is_manifest(path) and file.is_replaceable]
+    return [path for path in manifests if path not in written and posixpath.dirname(path) in checkpoints]
 
 
 def _hold_back_parts(merge: Merge, returned: Mapping[str, ReturnedFile], written: set[str]) -> None:
