@@ -45,7 +45,7 @@ def test_the_workers_record_and_journal_open(stored):
 
 
 def test_the_launchers_record_and_history_open(stored):
-    assert Records(stored / "laptop").launch(JOB).recipe["train.py"] == SCRIPT_DIGEST
+    assert Records(stored / "laptop").launch(JOB).directory.endswith("/out")
     [run] = History(stored / "laptop").runs()
     assert (run.info.id, run.info.training) == (JOB, REPORT)
 

@@ -181,7 +181,7 @@ def _check_count(root: Path, count: int) -> None:
 
 
 def _inner_links(root: Path, links: list[str], shipped: set[str], trees: list[Path]) -> dict[str, str]:
-    """Return the targets of the relative symlinks that lead to a ``shipped`` path, or into ``trees``."""
+    """Return the relative targets of the symlinks that lead to a ``shipped`` path, or into ``trees``."""
     kept = {}
     names = set(links)
     for link in links:

@@ -162,7 +162,7 @@ def test_the_lines_find_their_common_directory_without_its_other_files(world):
     write_tree(world.root, {"runs/notes": b"mine"})
     found = []
     world.script = lambda root, spec: found.append(os.listdir(root / "runs"))
-    assert "comes back as runs/N" in world.launch_sweep("runs")
+    assert "which is runs/N here" in world.launch_sweep("runs")
     assert found == [[], []]
     assert read("runs") == {"notes": "mine"}
 

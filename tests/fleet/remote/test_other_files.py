@@ -123,6 +123,12 @@ def test_a_new_runs_checkpoint_sets_the_manifests_of_a_longer_run_aside(laptop, 
     assert kept.name == "step-000000000009.json"
 
 
+def test_a_checkpoint_that_is_now_shared_data_stays_as_it_is(laptop):
+    give_back(laptop, laptop.launch(), checkpoint(1))
+    give_back(laptop, laptop.launch(shares=["ckpt"]), checkpoint(2))
+    assert in_place(laptop.root) == checkpoint(1)
+
+
 def test_without_a_machine_the_shards_of_two_jobs_do_not_mix(laptop):
     fields = {"elastic": False, "workers": [A.peer, B.peer]}
     first = {A: {"snapshot.pt": "1", "shards/0": "1"}, B: {"shards/1": "1"}}

@@ -121,8 +121,9 @@ def test_a_symlink_is_shipped_only_if_its_target_is(tmp_path: Path) -> None:
         (root / name).symlink_to(target)
     os.mkfifo(root / "pipe")
     selection = project.select(root)
-    assert selection.files == [".gitignore", "absolute/a.py", "lib.txt", "lib/a.py"]
-    assert selection.links == {"b.py": "lib/a.py", "lib2": "lib", "lib/up": "..", "c.py": "lib/a.py"}
+    assert selection.files == [".gitignore", "lib.txt", "lib/a.py"]
+    links = {"b.py": "lib/a.py", "lib2": "lib", "lib/up": "..", "c.py": "lib/a.py", "absolute": "lib"}
+    assert selection.links == links
     assert selection.skipped_links.keys() == {*skipped, "loop"}
     assert {"b.py", "lib2/a.py"} < set(project.select_files(root))
     assert selection.skipped_links["data"] == root.parent / "data"

@@ -15,7 +15,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.store.checkout import checkout
 from frogzmq.fabric.store.importing import add_path
 from frogzmq.fabric.wire.launch import FilesRequest, JobState, Share
-from frogzmq.fleet.remote import environments
+from frogzmq.fleet.remote import environments, huggingface
 from frogzmq.fleet.remote.dependencies import installer
 from frogzmq.fleet.remote.project import select_files
 from frogzmq.fleet.remote.worker import checkouts, processes, records
@@ -99,15 +99,16 @@ def test_a_job_with_a_shared_model_survives_a_restart(world, machine, no_symlink
 
 def test_the_long_names_of_earlier_releases_are_used_and_cleaned(world, machine, monkeypatch):
     data = world.add("data", {"rows.csv": b"1,2"})
-    shared = [Share(name="data", digest=data.content, attributes=data.attributes)]
+    shared = [Share(name="owner/model", digest=data.content)]
+    monkeypatch.setattr(huggingface, "prepare_cache", lambda *_: {})
     with monkeypatch.context() as earlier:
         earlier.setattr(checkouts, "KEY_CHARS", 64)
         earlier.setattr(records, "NAME_CHARS", 32)
         earlier.setattr(machine, "job_dir", lambda spec: machine.directory / "jobs" / spec.id)
-        old = world.run_job(machine, WRITTEN, shares=shared)
+        old = world.run_job(machine, WRITTEN, models=shared)
     [entry] = machine.directory.glob(f"checkouts/{data.content}-*")
     machine.restart()
-    world.run_job(machine, {}, shares=shared)
+    world.run_job(machine, {}, models=shared)
     assert list(machine.directory.glob("checkouts/*")) == [entry]
     assert machine.worker.context.resources.checkouts.size() == 3
     machine.clean()
@@ -134,7 +135,7 @@ def test_results_with_too_long_a_path_are_reported_and_can_be_discarded(world, m
     assert not machine.job_dir(spec).exists()
 
 
-@pytest.mark.parametrize("path", [TOO_LONG, f"{'d' * 130}/f"], ids=["file", "directory"])
+@pytest.mark.parametrize("path", [TOO_LONG, f"{'d' * 160}/f"], ids=["file", "directory"])
 def test_a_job_with_too_long_a_path_fails_with_the_remedy(world, machine, path):
 
     with pytest.MonkeyPatch.context() as on_linux:

@@ -67,11 +67,11 @@ class OtherFilesDelivery(Delivery):
             merge = plan_live(current, {}, local, incoming.staged, self._unfinished, self._path)
         else:
             merge = plan_merge(current, {}, local)
-            merge.deletions = _outdated_manifests(merge, local, written, self._path)
         if record.missing and not self._is_live:
             _hold_back_parts(merge, returned, written)
         protection = self._protection(returned)
         refused = _protect(merge, incoming.staged, protection) if protection else {}
+        merge.deletions = [] if self._is_live else _outdated_manifests(merge, local, written, self._path)
         comparison = Comparison(current, {}, merge.differing, incoming.staged)
         incoming.select(snapshot_of(key).content for key in versions)
         new = {path: item for path, item in incoming.directories.items() if not (self._path / path).exists()}
