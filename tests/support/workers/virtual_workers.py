@@ -43,6 +43,7 @@ from frogzmq.fleet.remote.worker import (
     downloads,
     exports,
     job,
+    log,
     occupancy,
     polling,
     service,
@@ -296,6 +297,7 @@ class World(ExitStack):
                 for module in (admission, driver, exports, job, occupancy, polling, service, storage)
             ),
             *((module, "time", never_sleeps) for module in (checkout, importing)),
+            (log, "time", SimpleNamespace(time=lambda: 1e9 + self.clock.now + self.clock.error_s)),
             (job, "JobProcesses", self._start_processes),
             (job, "kill_job_processes", lambda directory: None),
             (job, "is_in_team", lambda *_: self.random.random() < 0.5),

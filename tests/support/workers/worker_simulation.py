@@ -206,7 +206,7 @@ class Simulation:
     ) -> Any:
         if machine.worker is None:
             raise PeerUnreachable("The worker is not running.")
-        if isinstance(request, launch.FetchedRequest) and request.is_complete:
+        if isinstance(request, launch.FetchedRequest) and request.is_complete and not request.other_files:
             self.model.run(machine, request.id).may_be_deleted = True
         try:
             if inside:  # a crash must also end the thread that was interrupted
@@ -316,6 +316,8 @@ class Simulation:
         is_complete = self.random.random() < 0.7
         if self._send(machine, sender, launch.FetchedRequest(id=job.id, is_complete=is_complete)):
             self.seen["complete fetch" if is_complete else "partial fetch"] += 1
+        if self.random.random() < 0.7:
+            self._send(machine, sender, launch.FetchedRequest(id=job.id, is_complete=True, other_files=True))
 
     # ------------------------------------------------------------------------------------- the workers
     def _work(self, machine: VirtualWorker) -> None:
@@ -323,11 +325,11 @@ class Simulation:
             machine.step()
 
     def _maintain(self, machine: VirtualWorker) -> None:
-        jobs = machine.worker.storage.jobs
-        before = {job_id: job.record.is_trimmed for job_id, job in jobs.items()}
+        jobs, trimmed = machine.worker.storage.jobs, machine.worker.storage._trimmed
+        before, trimmed_before = set(jobs), set(trimmed)
         machine.maintain()
-        self.seen["deleted job"] += len(before.keys() - jobs.keys())
-        self.seen["trimmed job"] += sum(jobs[each].record.is_trimmed > before.get(each, 1) for each in jobs)
+        self.seen["deleted job"] += len(before - jobs.keys())
+        self.seen["trimmed job"] += len(trimmed.keys() - trimmed_before)
 
     def _pass_time(self, machine: VirtualWorker) -> None:
         self.world.clock.now += self.random.choice([1, 10, 40, 300])
@@ -436,7 +438,9 @@ class Simulation:
             assert listed[job_id].results.must_be_kept
             assert self.world.fetch(machine, specs[job_id]) == run.files
             self.seen["fetch at the end"] += 1
-        assert sum(not job.results.must_be_kept for job in listed.values()) <= KEPT_JOBS
+        jobs = machine.worker.storage.jobs.values()
+        kept = [job for job in jobs if job.results.must_be_kept or job.record.has_unfetched_other_files]
+        assert len(listed) - len(kept) <= KEPT_JOBS
         assert {path.name for path in machine.directory.glob("jobs/*")} == {
             each[:NAME_CHARS] for each in listed
         }

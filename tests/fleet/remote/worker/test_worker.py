@@ -101,14 +101,13 @@ def test_a_job_gets_its_files_and_variables_and_returns_its_output(cluster):
         assert status.exit_code == int(code)
         assert read_output(a, status, "1") == "shared"
         assert f"[1] ['--help', '{code}'] s3cret mine {job.full_name}" in laptop.log(a, job)
-        [cached] = (a.runtime_dir / "worker/checkouts").glob("*/content/x.txt")
+        [cached] = (a.runtime_dir / "worker/homes").glob("*/work/in/data/x.txt")
         return cached
 
     first = run("0", JobState.FINISHED)
     assert run("3", JobState.FAILED) == first
     first.write_text("edited")
-    assert run("0", JobState.FINISHED) != first
-    assert not first.exists()
+    assert run("0", JobState.FINISHED) == first
 
     events = a.frogzmq("events")
     assert events.count(f"from laptop ({laptop.id}) runs src/train.py") == 3
