@@ -134,7 +134,10 @@ class Storage:
         with self._busy:
             with self._changed:
                 ended = [job for job in self.jobs.values() if job.has_ended]
+                awaited = self.queue.digests if kept else set()
             for job in ended[: max(len(ended) - kept, 0)]:
+                if job.record.results and job.record.results.content in awaited:
+                    continue  # a queued job will take its results over
                 with suppress(OSError):
                     unfetched = _unfetched(job)
                     if job.record.spec.id in discard or not (job.record.awaits_record or any(unfetched)):
