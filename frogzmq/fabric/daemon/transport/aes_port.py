@@ -50,9 +50,10 @@ RECV_HWM = 16  # chunks per client that ZeroMQ buffers here; further chunks wait
 # Read limits, after which other sockets are served. Frames are limited too: a message can have any number.
 MAX_CHUNKS_PER_DRAIN = 8
 MAX_FRAMES_PER_DRAIN = 1024
-# Interval between ZeroMQ heartbeats, and the time after which a client that does not answer is disconnected.
-HEARTBEAT_INTERVAL_MS = 10_000
-HEARTBEAT_TIMEOUT_MS = 30_000
+# TCP probes a silent client at this interval, and disconnects it after this many probes without an answer.
+# ZeroMQ's own heartbeats abort the process if a connection breaks while its queue is full (libzmq 4.3.5).
+KEEPALIVE_INTERVAL_S = 10
+KEEPALIVE_PROBES = 3
 
 
 @dataclass(slots=True)
@@ -100,8 +101,10 @@ class AesPort:
         socket = apply_limits(sockets.context.socket(zmq.PULL), RECV_HWM)
         socket.setsockopt(zmq.AFFINITY, settings.io_threads.aes_inbound)
         socket.setsockopt(zmq.MAXMSGSIZE, limits.CHUNK_BYTES + TAG_BYTES)
-        socket.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_INTERVAL_MS)
-        socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
+        socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_INTERVAL_S)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES)
         socket.setsockopt(zmq.PLAIN_SERVER, 1)  # Clients send the expected peer id as their user name.
         socket.setsockopt(zmq.ZAP_DOMAIN, AES_DOMAIN)
         ports = [BULK_PORT, 0] if settings.bulk_port is None else [settings.bulk_port]

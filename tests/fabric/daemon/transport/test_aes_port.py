@@ -28,7 +28,13 @@ from frogzmq.fabric.daemon.transport.aes_chunks import (
     decrypt_chunk,
     encrypt_chunk,
 )
-from frogzmq.fabric.daemon.transport.aes_port import MAX_KEYS_PER_PEER, RECV_HWM, REPLAY_WINDOW, AesPort
+from frogzmq.fabric.daemon.transport.aes_port import (
+    KEEPALIVE_INTERVAL_S,
+    MAX_KEYS_PER_PEER,
+    RECV_HWM,
+    REPLAY_WINDOW,
+    AesPort,
+)
 from frogzmq.fabric.daemon.transport.aes_sender import BASE_ALLOWED_RETRANSMITS, AesSender
 from frogzmq.fabric.daemon.transport.settings import TransportSettings
 from frogzmq.fabric.wire import frames
@@ -463,3 +469,23 @@ def test_fallback_reason_if_the_port_cannot_be_used(
     assert reason in sender.lanes.link_status(endpoint)["why"]
     assert sender.lanes.link_status(endpoint)["at"] == ""
     assert not sender.drains, "no socket must be created"
+
+
+@needs_tcp_statistics
+def test_port_finds_dead_clients_without_the_heartbeats_that_can_abort_libzmq(context: zmq.Context) -> None:
+    watched: dict[zmq.Socket, object] = {}
+    sockets: Any = SimpleNamespace(context=context, watch=watched.__setitem__)
+    port = Receiver().port
+    port.listen(sockets, TransportSettings(bind="127.0.0.1", bulk_port=0))
+    (pull,) = watched
+
+    def keepalive_times() -> list[int]:
+        return [
+            sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+            for sock in tcp_sockets()
+            if sock.getsockname()[1] == port.port and sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        ]
+
+    with pull, socket.create_connection(("127.0.0.1", port.port)):
+        wait_until(lambda: keepalive_times() == [KEEPALIVE_INTERVAL_S], "keepalive on the connection")
+        assert pull.getsockopt(zmq.HEARTBEAT_IVL) == 0
