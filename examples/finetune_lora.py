@@ -44,6 +44,7 @@ import frogzmq.integrations.transformers  # first, so that each process can get 
 # isort: split
 import torch
 import training_data
+from data_samples import example_prompt
 from peft import LoraConfig
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 from trl import SFTConfig, SFTTrainer
@@ -55,7 +56,8 @@ parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 option = parser.add_argument
 option("data", type=Path, help="a text, Markdown, JSON, JSON Lines, CSV or Parquet file, or a directory")
 option("--columns", help="text=NAME, messages=NAME or prompt=NAME,completion=NAME (default: the usual ones)")
-option("--encoding", help="the data's encoding, such as cp1251 (default: Unicode or cp1252)")
+option("--encoding", help="the data's encoding, such as cp1252 (default: UTF-8, or by byte order mark)")
+option("--tsv-quotes", choices=["enclose", "text"], help="whether a TSV's quotes enclose cells or are text")
 option("--max-length", type=int, help="tokens per sample (default: 128 for text, otherwise 1024)")
 option("--eval-samples", type=int, help="samples to hold out for evaluation (default: up to 64)")
 option("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a directory")
@@ -94,7 +96,8 @@ if has_gpu and not (torch.version.hip and torch.__version__ < "2.10"):
         gpu_dtypes.append("bfloat16")
 if has_gpu and args.dtype not in gpu_dtypes:
     parser.error(f"TRL cannot use --dtype {args.dtype} here. Use {' or '.join(gpu_dtypes)} on all machines.")
-reading = {name: vars(args)[name] for name in ("columns", "encoding", "max_length", "eval_samples")}
+data_options = ("columns", "encoding", "tsv_quotes", "max_length", "eval_samples")
+reading = {name: vars(args)[name] for name in data_options}
 if args.paragraphs and any(value is not None for value in reading.values()):
     parser.error("--paragraphs cannot be combined with other options that change the samples.")
 
@@ -107,10 +110,12 @@ try:
         data = training_data.load_paragraphs(args.data)
     else:
         data = training_data.load(args.data, tokenizer, **reading)
-except training_data.DataError as error:
+except (training_data.DataError, OSError, RecursionError) as error:
     parser.exit(2, f"{parser.prog}: error: {error}\n")
-steps = data.steps_for(args.epochs, args.batch_size) if args.epochs else args.steps or 30
-print(data.summary, data.describe_coverage(steps, args.batch_size), sep="\n")
+steps_per_epoch = math.ceil(len(data.train) / args.batch_size)
+steps = math.ceil(args.epochs * steps_per_epoch) if args.epochs else args.steps or 30
+print(f"{data.summary}\n{len(data.eval or [])} samples are held out for evaluation.")
+print(f"In {steps:,} steps, the run sees {steps / steps_per_epoch:.1%} of the training data.")
 
 # Transformers renamed this option after its last release for Python 3.10.
 is_renamed = hasattr(SFTConfig, "activation_checkpointing")
@@ -160,16 +165,16 @@ trainer = frogzmq.integrations.transformers.prepare_trainer(
 
 
 def print_sample(title: str) -> None:
-    if isinstance(data.prompt, str):
-        inputs = tokenizer(data.prompt, return_tensors="pt")
-        prompt = data.prompt[-200:]
+    prompt = example_prompt(data.train[0])
+    if isinstance(prompt, str):
+        inputs = tokenizer(prompt, return_tensors="pt")
     else:
-        inputs = tokenizer.apply_chat_template(data.prompt, add_generation_prompt=True, return_tensors="pt")
-        prompt = data.prompt[-1]["content"][-200:]
+        inputs = tokenizer.apply_chat_template(prompt, add_generation_prompt=True, return_tensors="pt")
+        prompt = prompt[-1]["content"]
     inputs = inputs.to(trainer.model.device)
     tokens = trainer.model.eval().generate(**inputs, max_new_tokens=40, do_sample=False, use_cache=True)
     new_tokens = tokens[0, inputs["input_ids"].shape[1] :]
-    text = f"{title}: {prompt} -> {tokenizer.decode(new_tokens, skip_special_tokens=True)}"
+    text = f"{title}: {prompt[-200:]} -> {tokenizer.decode(new_tokens, skip_special_tokens=True)}"
     encoding = sys.stdout.encoding or "utf-8"  # on Windows, redirected output is not UTF-8
     print(text.encode(encoding, "replace").decode(encoding))
 

@@ -1,262 +1,182 @@
-"""Builds the datasets for ``finetune_lora.py`` from a file or a directory, and describes them.
-
-Samples are written to the cache of ``datasets`` as they are read, so the data does not have to fit in memory.
-See docs/reference/lora-example.md.
-"""
-
-from __future__ import annotations
+"""Builds the datasets for ``finetune_lora.py`` on disk. See docs/reference/lora-example.md."""
 
 import hashlib
 import json
-import math
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from collections import Counter
+from collections.abc import Collection, Generator, Iterator
+from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import data_files
 import data_samples
 import datasets
 from data_files import DataError, DataFile
-from data_samples import Converter, Layout, RowError, Sample
-from datasets.exceptions import DatasetGenerationError
+from data_samples import Sample, SampleMaker
+from datasets import Dataset, Features, Json, List, Value
 from datasets.fingerprint import Hasher
+from jinja2 import TemplateError
+
+Layout = dict[str, str]  # the name of the column for each role
+Sources = dict[DataFile, Layout]
 
 MAX_EVAL_SAMPLES = 64
+ALPACA = {"prompt": "instruction", "completion": "output"}
+PAIRS = {"prompt": "prompt", "completion": "completion"}
+# In order of precedence, because many datasets have their other columns again as formatted text.
+USUAL_LAYOUTS = [{"messages": "messages"}, {"messages": "conversations"}, PAIRS, ALPACA, {"text": "text"}]
+_NAME_COLUMNS = "Pass --columns text=NAME, --columns messages=NAME or --columns prompt=NAME,completion=NAME."
 
 
-@dataclass
-class Counts:
-    """What was found while the samples were made."""
-
-    samples: int = 0
-    tokens: int = 0
-    truncated: int = 0
-    skipped: dict[str, list[Any]] = field(default_factory=dict)  # by reason: the count and the first location
-    digest: str = ""
-
-    def skip(self, reason: str, location: str) -> None:
-        self.skipped.setdefault(reason, [0, location])[0] += 1
-
-
-@dataclass
-class TrainingData:
-    """The datasets of a run.
-
-    Attributes:
-        eval: The samples that are held out, if any.
-        prompt: The start of one of the training samples, as text or as chat messages.
-        team_options: Arguments for ``prepare_trainer``, by which members and checkpoints identify the data.
-    """
-
-    train: datasets.Dataset
-    eval: datasets.Dataset | None
+class TrainingData(NamedTuple):
+    train: Dataset
+    eval: Dataset | None
     max_length: int
-    prompt: str | list[dict[str, Any]]
     summary: str
-    team_options: dict[str, Any]
-
-    def steps_for(self, epochs: float, batch_size: int) -> int:
-        """Return the number of steps in these epochs. The last batch of each may be smaller."""
-        return math.ceil(epochs * math.ceil(len(self.train) / batch_size))
-
-    def describe_coverage(self, steps: int, batch_size: int) -> str:
-        """Return a sentence about the fraction of the data that a run sees."""
-        total = len(self.train)
-        whole_epochs, more_steps = divmod(steps, self.steps_for(1, batch_size))
-        seen = whole_epochs * total + more_steps * batch_size
-        if seen >= total:
-            return f"In {steps:,} steps, the run sees 100% of the training data, {seen / total:.1f} times."
-        percent = min(100 * seen / total, 99)
-        return (
-            f"In {steps:,} steps, the run sees {percent:.2g}% of the training data ({seen:,} of {total:,} "
-            "samples). To see all of it, pass --epochs 1."
-        )
+    team_options: dict[str, Any]  # for prepare_trainer, so that members and checkpoints identify the data
 
 
 def load(
     path: Path,
     tokenizer: Any,
-    *,
     columns: str | None = None,
     encoding: str | None = None,
+    tsv_quotes: str | None = None,
     max_length: int | None = None,
     eval_samples: int | None = None,
 ) -> TrainingData:
-    """Read a file or a directory. The keyword arguments are the script's options.
-
-    Raises:
-        DataError: If the data cannot be read or has no samples.
-    """
-    try:
-        paths, other_paths = data_files.find_files(path)
-        sources = _open_sources(paths, columns, encoding)
-        if not sources:
-            raise DataError(f"{path} has no text or rows to train on.")
-        converter = _choose_converter(sources, tokenizer)(tokenizer, max_length)
-        dataset, counts = _build(sources, converter)
-    except OSError as error:
-        raise DataError(f"Cannot read {path}: {error}") from None
-    train, held_out = _hold_out(dataset, eval_samples, converter)
-    lines = [
-        f"Read {path} as {_describe_formats(sources)}: {counts.samples:,} samples, {counts.tokens:,} tokens.",
-        f"{counts.truncated:,} samples were truncated to --max-length {converter.max_length}, and "
-        f"{len(dataset) - len(train)} are held out for evaluation.",
-        *_describe_skipped(counts),
-    ]
-    if other_paths:
-        lines.append(f"Files skipped for their suffix: {len(other_paths):,}, such as {other_paths[0]}.")
-    if encoding is None and (guessed := [file.path for file, _ in sources if file.encoding == "cp1252"]):
-        lines.append(f"{guessed[0]} is not UTF-8, and was read as cp1252. If that is wrong, pass --encoding.")
-    identity = f"{counts.digest[:16]}-{converter.max_length}-{len(train)}"
-    prompt = converter.example_prompt(train[0])
-    options = {"config": {"samples": identity}}
-    return TrainingData(train, held_out, converter.max_length, prompt, "\n".join(lines), options)
+    """Read a file or a directory with the script's options. Unusable data raises ``DataError``."""
+    match_layout = partial(_match_layout, [_parse_layout(columns)] if columns else USUAL_LAYOUTS)
+    sources, skipped = {}, []
+    for child in data_files.find_files(path, set()):
+        if child != path and child.suffix.lower() not in data_files.SUFFIXES:
+            skipped.append(child)
+            continue
+        file = data_files.open_file(child, encoding, match_layout, tsv_quotes)
+        for location, row in islice(file.rows(), 1):
+            sources[file] = match_layout(row)
+            if not sources[file]:
+                raise DataError(f"{location}: The columns are {str(list(row))[:500]}. {_NAME_COLUMNS}")
+    features = _features(sources, tokenizer)
+    maker = SampleMaker(tokenizer, max_length or (128 if "text" in features else 1024))
+    train, digest, summary = _build(sources, maker, features, [columns, encoding, tsv_quotes])
+    # In a small file, each chat may be the only one that teaches a fact.
+    if eval_samples is None and len(train) >= (10 if "text" in features else 500):
+        eval_samples = min(len(train) // 10, MAX_EVAL_SAMPLES)
+    if eval_samples and not 0 < eval_samples < len(train):
+        raise DataError(f"--eval-samples must be from 0 to {len(train) - 1:,} for this data.")
+    parts = train.train_test_split(test_size=eval_samples, seed=0) if eval_samples else {"train": train}
+    formats = sorted({f"{file.format} ({', '.join(layout.values())})" for file, layout in sources.items()})
+    summary = f"Read {path} as {' and '.join(formats)}: {summary}"
+    if skipped:
+        summary += f"\nFiles skipped for their suffix: {len(skipped):,}, such as {skipped[0]}."
+    options = {"config": {"samples": f"{digest[:16]}-{maker.max_length}-{len(parts['train'])}"}}
+    return TrainingData(parts["train"], parts.get("test"), maker.max_length, summary, options)
 
 
-def _open_sources(
-    paths: list[Path], columns: str | None, encoding: str | None
-) -> list[tuple[DataFile, Layout]]:
-    """Return each file that has rows, with the layout of its first row."""
-    layouts = [data_samples.parse_layout(columns)] if columns else data_samples.USUAL_LAYOUTS
-    sources = []
-    for path in paths:
-        file = data_files.open_file(
-            path, encoding, lambda names: bool(data_samples.match_layout(layouts, names))
-        )
-        if first_row := next(file.rows(), None):
-            _, row = first_row
-            layout = data_samples.match_layout(layouts, row)
-            if layout is None:
-                raise data_samples.unknown_columns_error(str(path), row)
-            sources.append((file, layout))
-    return sources
+def _parse_layout(option: str) -> Layout:
+    pairs = [part.partition("=") for part in option.split(",")]
+    layout = {role.strip(): data_files.column_name(name) for role, _, name in pairs}
+    allowed = ({"text"}, {"messages"}, {"prompt", "completion"}, {"prompt", "input", "completion"})
+    if set(layout) - {"system"} not in allowed or not all(layout.values()):
+        raise DataError(f"--columns {option} does not name the columns of a sample. {_NAME_COLUMNS}")
+    return layout
 
 
-def _choose_converter(sources: list[tuple[DataFile, Layout]], tokenizer: Any) -> type[Converter]:
-    kinds = {
-        data_samples.converter_class(layout, tokenizer): f"{file.path} has {layout.name}"
-        for file, layout in sources
-    }
+def _match_layout(layouts: list[Layout], columns: Collection[str]) -> Layout | None:
+    return next((layout for layout in layouts if set(layout.values()) <= set(columns)), None)
+
+
+def _values(row: dict[str, Any], layout: Layout) -> dict[str, Any]:
+    """Return the values of a row by role, with those of the optional columns that it has."""
+    if missing := set(layout.values()) - set(row):
+        raise ValueError(f"This row has no {min(missing)!r}.")
+    optional = {"system", "tools", "input"} if layout is ALPACA else {"system", "tools"}
+    values = {role: row.get(role) for role in optional - set(layout.values())}
+    return values | {role: row[column] for role, column in layout.items()}
+
+
+def _features(sources: Sources, tokenizer: Any) -> Features:
+    roles = ("text", "messages", "prompt")
+    kinds = {role: str(file.path) for file, layout in sources.items() for role in roles if role in layout}
     if len(kinds) > 1:
-        raise DataError(
-            f"A run needs one kind of sample, but {' and '.join(kinds.values())}. Pass one file, or a "
-            "directory that has only one kind."
-        )
-    return next(iter(kinds))
+        raise DataError(f"{' and '.join(kinds.values())} have different kinds of samples. Pass only one.")
+    if "text" in kinds:
+        return Features(text=Value("string"))
+    if "messages" in kinds:
+        return Features(messages=List(Json()), tools=Value("string"))
+    part = List(Json()) if tokenizer.chat_template else Value("string")
+    return Features(prompt=part, completion=part)
 
 
-def _build(sources: list[tuple[DataFile, Layout]], converter: Converter) -> tuple[datasets.Dataset, Counts]:
-    """Make the samples, or find them in the cache. ``datasets`` makes other processes wait meanwhile."""
-    code = [Path(name) for name in (__file__, data_files.__file__, data_samples.__file__)]
-    inputs = [*code, *(file.path for file, _ in sources)]
-    contents = _hash_files(inputs)
-    key = Hasher.hash([contents, repr(sources), converter.max_length, converter.tokenizer])
-    directory = Path(datasets.config.HF_DATASETS_CACHE, "finetune_lora", key)
-    counts_path = directory / "counts.json"
+def _build(sources: Sources, maker: SampleMaker, features: Features, flags: Any) -> tuple[Dataset, str, str]:
+    """Return the samples, their digest and a summary. Other processes wait, and find them in the cache."""
+    data_paths = [file.path for file in sources]
+    paths = [__file__, data_files.__file__, data_samples.__file__, *data_paths]
+    contents = [_hash_file(path) for path in paths]
+    key = Hasher.hash([contents, repr([data_paths, flags]), maker.max_length, maker.tokenizer])
+    report = Path(datasets.config.HF_DATASETS_CACHE, "finetune_lora", key, "report.json")
 
     def generate() -> Iterator[Sample]:
-        counts = Counts()
-        yield from _make_samples(sources, converter, counts)
-        if _hash_files(inputs) != contents:
+        digest_and_summary = yield from _make_samples(sources, maker)
+        if [_hash_file(path) for path in paths] != contents:
             raise DataError("The data changed while it was being read. Run the command again.")
-        if not counts.samples:
-            raise DataError(" ".join(["There are no samples to train on.", *_describe_skipped(counts)]))
-        counts_path.write_text(json.dumps(asdict(counts)))
+        report.write_text(json.dumps(digest_and_summary))
 
     try:
-        dataset = datasets.Dataset.from_generator(
-            generate, converter.features, cache_dir=str(directory), fingerprint=key
-        )
-    except DatasetGenerationError as error:
-        if isinstance(error.__cause__, DataError):
-            raise error.__cause__ from None
-        raise
-    return dataset, Counts(**json.loads(counts_path.read_text()))
+        dataset = Dataset.from_generator(generate, features, cache_dir=str(report.parent), fingerprint=key)
+    except datasets.exceptions.DatasetGenerationError as error:
+        raise DataError(str(error.__cause__)) from error
+    return dataset, *json.loads(report.read_text())
 
 
-def _hash_files(paths: list[Path]) -> list[str]:
-    digests = []
-    for path in paths:
-        digest = hashlib.sha256()
-        for block in data_files.byte_blocks(path):
-            digest.update(block)
-        digests.append(digest.hexdigest())
-    return digests
+def _hash_file(path: Path | str) -> str:
+    with open(path, "rb") as stream:
+        return Hasher.hash_bytes(iter(partial(stream.read, data_files.BLOCK_SIZE), b""))
 
 
-def _make_samples(
-    sources: list[tuple[DataFile, Layout]], converter: Converter, counts: Counts
-) -> Iterator[Sample]:
-    digest = hashlib.sha256()
-    for file, layout in sources:
+def _make_samples(sources: Sources, maker: SampleMaker) -> Generator[Sample, None, tuple[str, str]]:
+    """Yield the samples, and return their digest and a summary."""
+    digest, samples, tokens, limit = hashlib.sha256(), 0, 0, maker.max_length
+    counts, first_locations = Counter(), {}
+
+    def count(event: str) -> None:
+        counts[event] += 1
+        first_locations.setdefault(event, location)
+
+    for file, layout in sources.items():
         for location, row in file.rows():
+            sample = None
             try:
-                for sample in _convert_row(layout.values(row), location, converter, counts):
+                for sample, length in maker.samples(_values(row, layout)):
+                    if length > limit and maker.length(sample.get("prompt", ""), is_prompt=True) >= limit:
+                        count(f"Rows skipped because the prompt fills --max-length {limit}")
+                        continue
+                    if length > limit:
+                        count(f"Samples truncated to --max-length {limit}")
+                    samples, tokens = samples + 1, tokens + min(length, limit)
                     digest.update(json.dumps(sample).encode())
                     yield sample
-            except RowError as error:
+            except TemplateError as error:
+                raise DataError(f"{location}: The model's chat template rejects this chat: {error}") from None
+            except (ValueError, TypeError, RecursionError) as error:
                 raise DataError(f"{location}: {error}") from None
-    counts.digest = digest.hexdigest()
-
-
-def _convert_row(
-    values: dict[str, Any], location: str, converter: Converter, counts: Counts
-) -> Iterator[Sample]:
-    is_empty = True
-    for sample, length in converter.convert(values):
-        is_empty = False
-        if length > converter.max_length:
-            if converter.prompt_length(sample) >= converter.max_length:
-                counts.skip(f"the prompt fills --max-length {converter.max_length}", location)
-                continue
-            counts.truncated += 1
-        counts.samples += 1
-        counts.tokens += min(length, converter.max_length)
-        yield sample
-    if is_empty:
-        counts.skip("the text, prompt or answer is empty", location)
-
-
-def _hold_out(
-    dataset: datasets.Dataset, count: int | None, converter: Converter
-) -> tuple[datasets.Dataset, datasets.Dataset | None]:
-    if count is None and len(dataset) >= converter.min_samples_to_evaluate:
-        count = min(len(dataset) // 10, MAX_EVAL_SAMPLES)
-    if not count:
-        return dataset, None
-    if not 0 < count < len(dataset):
-        raise DataError(f"--eval-samples must be from 0 to {len(dataset) - 1:,} for this data.")
-    parts = dataset.train_test_split(test_size=count, seed=0)
-    return parts["train"], parts["test"]
-
-
-def _describe_formats(sources: list[tuple[DataFile, Layout]]) -> str:
-    names = {
-        "text" if file.format == "text" else f"{file.format} ({layout.name})" for file, layout in sources
-    }
-    formats = " and ".join(sorted(names))
-    return f"{len(sources):,} files of {formats}" if len(sources) > 1 else formats
-
-
-def _describe_skipped(counts: Counts) -> list[str]:
-    return [
-        f"Rows skipped because {reason}: {count:,}. The first is {location}."
-        for reason, (count, location) in counts.skipped.items()
-    ]
+            if sample is None:
+                count("Rows skipped because the text, prompt or answer is empty")
+    notes = [f"{event}: {total:,}. The first is {first_locations[event]}." for event, total in counts.items()]
+    if not samples:
+        raise DataError(" ".join(["There are no samples to train on.", *notes]))
+    return digest.hexdigest(), "\n".join([f"{samples:,} samples, {tokens:,} tokens.", *notes])
 
 
 def load_paragraphs(path: Path) -> TrainingData:
     """Make the samples of earlier releases. Their checkpoints depend on every detail of this function."""
-    try:
-        blocks = path.read_text(encoding="utf-8-sig").split("\n\n")
-    except (OSError, UnicodeError) as error:
-        raise DataError(f"Cannot read {path} as UTF-8 text: {error}") from None
-    paragraphs = [" ".join(block.split()) for block in blocks if block.strip()]
+    with data_files.open_text(path, "utf-8-sig") as stream:
+        paragraphs = [" ".join(block.split()) for block in stream.read().split("\n\n") if block.strip()]
     if len(paragraphs) < 10:
         raise DataError(f"--paragraphs needs at least 10 paragraphs, but {path} has {len(paragraphs)}.")
     test_size = min(len(paragraphs) // 10, MAX_EVAL_SAMPLES)
-    parts = datasets.Dataset.from_dict({"text": paragraphs}).train_test_split(test_size=test_size, seed=0)
-    prompt = " ".join(max(parts["train"]["text"], key=len).split()[:6])
+    parts = Dataset.from_dict({"text": paragraphs}).train_test_split(test_size=test_size, seed=0)
     summary = f"Read {path} as {len(paragraphs):,} paragraphs. Only the first 128 tokens of each are used."
-    return TrainingData(parts["train"], parts["test"], 128, prompt, summary, team_options={})
+    return TrainingData(parts["train"], parts["test"], 128, summary, team_options={})

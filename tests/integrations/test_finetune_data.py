@@ -106,7 +106,7 @@ SAME_CHATS = {
     "chats.parquet": parquet(CHAT_ROWS),
     "pairs.parquet": parquet(PAIR_ROWS),
     "excel.csv": table(HEADER).encode("utf-8-sig"),
-    "windows.CSV": table(HEADER, delimiter=";").replace("\n\n", "\r\n\r\n").encode("cp1252"),
+    "windows.CSV": table(HEADER, delimiter=";").replace("\n\n", "\r\n\r\n").encode("utf-32"),
     "declared.csv": "sep=;\r\n" + table(HEADER, delimiter=";"),
     "tabs.tsv": table(HEADER, delimiter="\t"),
     "unicode-text.txt": table(HEADER, delimiter="\t").encode("utf-16"),
@@ -121,37 +121,43 @@ SAME_CHATS = {
 def test_all_formats_of_the_same_chats_make_the_same_samples(load, name):
     data = load(name, SAME_CHATS[name])
     assert chats_of(data) == CHATS
-    assert (data.eval, data.prompt) == (None, CHATS[0][:1])
-    assert ("read as cp1252" in data.summary) == (name == "windows.CSV")
+    assert data.eval is None
+    assert importlib.import_module("data_samples").example_prompt(data.train[0]) == CHATS[0][:1]
 
 
 BROKEN = {
     "cut.jsonl": ('{"text": "a"}\n\n{"text": "b"\n{"text": "c"}', "cut.jsonl, line 3: .* not valid JSON"),
     "comma.json": ('[\n{"text": "a"},\n{"text": "b",}\n]', "line 3: .* not valid JSON"),
-    "open.json": ('[\n{"text": "a"},\n', "line 3: The file ends before"),
+    "open.json": ('[\n{"text": "a"},\n', "line 3: .* not valid JSON"),
     "late.jsonl": ('{"text": "' + "a" * 70_000 + '"}\n{"txt": "b"}', "line 2: This row has no 'text'"),
     "strings.txt": ('["a", "b"]', "line 1: Each row must be a JSON object"),
-    "titled.txt": ("My chats\n" + json_lines(CHAT_ROWS), "line 1: Each row must be a JSON object"),
-    "unknown.txt": ('{"body": "a", "id": 1}', "among 'body', 'id'. Choose them with --columns text=NAME"),
-    "unknown.csv": ("id,type,body\n1,text,a\n2,text,b\n", "among 'id', 'type', 'body'"),
-    "cells.csv": ('prompt,completion\na,"b\nc"\nd,e,f\n', "line 4: This row has 3 cells"),
+    "titled.txt": ("My chats\n" + json_lines(CHAT_ROWS), "line 1: .* not valid JSON"),
+    "unknown.txt": ('{"body": "a", "id": 1}', "columns are .'body', 'id'.. Pass --columns text=NAME"),
+    "unknown.csv": ("id,type,body\n1,text,a\n2,text,b\n", "columns are .'id', 'type', 'body'"),
+    "cells.csv": ('prompt,completion\na,"b\nc"\nd,e,f\n', "line 4: This row has more cells"),
     "short.csv": ("sep=,\nprompt,completion\na,b\nc\n", "line 4: This row has no 'completion'"),
-    "quote.csv": ('prompt,completion\na,"b\nc,d\n', "line 2: .* not valid CSV"),
-    "twice.csv": ("text,Text\na,b\n", "Several columns are named 'text'"),
+    "quote.csv": ('prompt,completion\na,"b\nc,d\n', "line 2: .* Put quotes around"),
+    "twice.csv": ("text,Text\na,b\n", "Several columns have the same name"),
     "chat-as-text.csv": (table(["text"], [[json.dumps(CHATS[0])]]), "line 2: .* --columns messages=NAME"),
-    "object.jsonl": ('{"text": {"a": 1}}', "line 1: The text must be text"),
-    "role.jsonl": (json_lines([{"messages": [turn("Bob", "a")]}]), "line 1: The role 'bob' is unknown"),
-    "content.parquet": (parquet([CHAT_ROWS[0], {"messages": [turn("user", None)]}]), "row 2: Each message"),
+    "object.jsonl": ('{"text": {"a": 1}}', "line 1: Expected text"),
+    "role.jsonl": (json_lines([{"messages": [turn("Bob", "a")]}]), "line 1: .*Bob.* a role in"),
+    "content.parquet": (
+        parquet([CHAT_ROWS[0], {"messages": [turn("user", None)]}]),
+        "row 2: .* needs content",
+    ),
     "template.jsonl": (json_lines([{"messages": [turn("tool", "a"), CHATS[0][1]]}]), "line 1: .* No tools"),
     "emoji.jsonl": ('{"text": "a\\ud83d"}', "line 1: The text has half of a character"),
-    "russian.txt": ("a\nПривет".encode("cp1251"), "line 2: This is not UTF-8 .* --encoding"),
-    "mixed.txt": ("é\n".encode() + "é".encode("cp1252"), "line 2: This is not UTF-8"),
-    "unmarked.txt": ("abc".encode("utf-16-le"), "--encoding utf-16-le"),
-    "book.xlsx": (b"PK\x03\x04", "Save or unpack it"),
+    "russian.txt": ("a\nПривет".encode("cp1251"), "is not utf-8 text .* --encoding"),
+    "polish.csv": ("id;text\n1;Zażółć".encode("cp1250"), "is not utf-8 text .*1;Za.* --encoding"),
+    "mixed.txt": ("é\n".encode() * 40_000 + "café!".encode("cp1252"), "is not utf-8 text .*caf"),
+    "unmarked.txt": ("abc".encode("utf-16-le"), "utf-16-le.* --encoding"),
+    "book.xlsx": (b"PK\x03\x04\x14\x00", "like an archive"),
+    "long-chat.csv": (table(HEADER, [("a", "b" * 2**22)]), "line 2: This row has more than 4,194,304 char"),
+    "nested-cell.csv": (table(["messages"], [["[" * 100_000]]), "nested-cell.csv, line 2"),
+    "nested-python.csv": (table(["messages"], [["-" * 100_000 + "x"]]), "line 2: "),
     "cut.parquet": (parquet(PAIR_ROWS)[:-9], "Cannot read cut.parquet as Parquet"),
     "blank.txt": (" \n", "no samples"),
-    "empty.csv": ("", "no text or rows"),
-    "missing.txt": (None, "Cannot read missing.txt"),
+    "empty.csv": ("", "no samples"),
 }
 
 
@@ -169,8 +175,18 @@ def test_options_choose_the_columns_and_the_encoding(training_data, load):
     assert load("b.txt", "Привет".encode("cp1251"), encoding="cp1251").train[0] == {"text": "Привет"}
     with pytest.raises(training_data.DataError, match="--columns prompt=Frage does not name"):
         load("a.csv", columns="prompt=Frage")
-    with pytest.raises(training_data.DataError, match="--encoding klingon is unknown"):
+    with pytest.raises(training_data.DataError, match="unknown encoding: klingon"):
         load("a.csv", encoding="klingon")
+
+
+def test_the_cache_tells_the_readings_of_a_tsv_file_apart(load):
+    write("a.tsv", 'id\ttext\n1\t"Hello."\n')
+    assert load("a.tsv", tsv_quotes="text").train["text"][:] == ['"Hello."']
+    assert load("a.tsv", tsv_quotes="enclose").train["text"][:] == ["Hello."]
+
+
+def test_the_digest_of_the_samples_is_that_of_earlier_checkpoints(load):
+    assert load("a.csv", table(HEADER)).team_options == {"config": {"samples": "9b9a46f95ec333e7-1024-3"}}
 
 
 def test_a_single_column_keeps_its_commas(load):
@@ -193,7 +209,7 @@ def test_a_model_without_a_chat_template_takes_pairs_but_not_chats(training_data
     tokenizer = make_byte_tokenizer()
     tokenizer.chat_template = None
     assert load("a.csv", table(HEADER), tokenizer).train[1] == {"prompt": "007\n", "completion": "NA"}
-    with pytest.raises(training_data.DataError, match="no chat template. Pass a model that has one"):
+    with pytest.raises(training_data.DataError, match="no chat template. Pass a --model"):
         load("a.jsonl", json_lines(CHAT_ROWS), tokenizer)
 
 
@@ -213,7 +229,7 @@ def test_long_text_is_split_without_losing_a_character(load, kind):
     assert "".join(pieces) == text
     lengths = [len(ids) for ids in tokenizer([piece + tokenizer.eos_token for piece in pieces])["input_ids"]]
     assert 70 < min(lengths[:-1]) <= max(lengths) <= 100
-    assert f"as text: {len(pieces):,} samples, {sum(lengths):,} tokens.\n0 samples were trunc" in data.summary
+    assert data.summary == f"Read a.md as text (text): {len(pieces):,} samples, {sum(lengths):,} tokens."
     if "\n" in text:
         assert all(piece.endswith("\n") for piece in pieces)
     elif " " in text:
@@ -227,10 +243,9 @@ def test_a_directory_is_read_in_a_fixed_order_without_hidden_files(training_data
         write(f"notes/{name}", name)
     data = load("notes")
     assert data.train["text"][:] == ["C.TXT", "a/z.txt", "a.txt", "b.md"]
-    assert "as 4 files of text" in data.summary
     assert "skipped for their suffix: 1, such as notes/photo.png" in data.summary
     write("notes/chats.jsonl", json_lines(CHAT_ROWS))
-    with pytest.raises(training_data.DataError, match="b.md has text and notes/chats.jsonl has chats"):
+    with pytest.raises(training_data.DataError, match="b.md and notes/chats.jsonl have different kinds"):
         load("notes")
 
 
@@ -238,19 +253,11 @@ def test_the_summary_counts_truncated_and_skipped_rows_also_from_the_cache(load)
     write("a.csv", table(HEADER, [("a", "b"), ("a", "b" * 99), ("a" * 99, "b"), ("a", "")]))
     for _ in range(2):
         assert load("a.csv", max_length=50).summary.splitlines() == [
-            "Read a.csv as CSV (prompts and completions): 2 samples, 71 tokens.",
-            "1 samples were truncated to --max-length 50, and 0 are held out for evaluation.",
+            "Read a.csv as CSV (prompt, completion): 2 samples, 71 tokens.",
+            "Samples truncated to --max-length 50: 1. The first is a.csv, line 3.",
             "Rows skipped because the prompt fills --max-length 50: 1. The first is a.csv, line 4.",
             "Rows skipped because the text, prompt or answer is empty: 1. The first is a.csv, line 5.",
         ]
-
-
-def test_the_coverage_follows_the_steps_and_the_batch_size(load):
-    data = load("a.csv", table(HEADER, [(n, n) for n in range(100)]))
-    assert (len(data.train), data.eval) == (100, None)
-    assert "sees 24% of the training data (24 of 100 samples)" in data.describe_coverage(3, 8)
-    assert data.steps_for(2, 8) == 26
-    assert "sees 100% of the training data, 2.0 times" in data.describe_coverage(26, 8)
 
 
 def test_text_and_large_chat_files_hold_out_samples(load):

@@ -81,8 +81,8 @@ def train_on_chats(directory):
 
 def test_the_example_trains_on_every_chat_with_the_template_and_the_options(members, tmp_path):
     log = run_in_member(members, train_on_chats, tmp_path)
-    assert "Read chats.json as JSON (chats): 4 samples, 88 tokens.\n0 samples were truncated" in log
-    assert "In 4 steps, the run sees 100% of the training data, 2.0 times." in log
+    assert "Read chats.json as JSON (messages): 4 samples, 88 tokens.\n0 samples are held out" in log
+    assert "In 4 steps, the run sees 200.0% of the training data." in log
     assert "After: Q0 -> " in log
     assert "--batch-size must be greater than 0" in log
     assert "--4bit needs bitsandbytes. Run `pip install bitsandbytes`" in log
