@@ -337,6 +337,7 @@ def check_refusals(directory):
         "Set gradient_accumulation_steps to 4": {"steps_per_generation": 4},
         "Use a fixed entropy_coef": {"use_adaptive_entropy": True},
         'Set vllm_mode="colocate"': {"use_vllm": True, "vllm_mode": "server"},
+        "has no _last_loaded_step": {"use_vllm": True, "vllm_mode": "colocate"},  # as if TRL had renamed it
     }
     for remedy, arguments in remedies.items():
         trainer = create(directory)

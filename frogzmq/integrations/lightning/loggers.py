@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from frogzmq.fabric.config import environment
-from frogzmq.integrations.lightning.packages import lookup
+from frogzmq.integrations.lightning.packages import lookup, require
 from frogzmq.integrations.trackers import NullTracker, TrackerGuard, WandbGuard
 from frogzmq.team.team import Team
 
@@ -26,6 +26,8 @@ class LeaderLogger:
         self._is_csv = isinstance(logger, lookup(trainer, "loggers.CSVLogger"))
         self._has_files = self._is_csv or isinstance(logger, lookup(trainer, "loggers.TensorBoardLogger"))
         self._is_wandb = isinstance(logger, lookup(trainer, "loggers.WandbLogger"))
+        if self._is_wandb:  # errors of a running tracker are only warnings
+            require(logger, ["_id", "_experiment", "_wandb_init", "_offline"])
         self._needs_version = self._has_files and logger._version is None
         self._class: Any = getattr(type(logger), "_plain_class", type(logger))  # after an earlier fit()
         self._guard: TrackerGuard | None = None

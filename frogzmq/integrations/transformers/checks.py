@@ -71,6 +71,8 @@ def check_trainer(trainer: Any, uses_diloco: bool) -> None:
         raise ConfigError(f"{CALLER}: {problem}")
     if divides_prompts(trainer, uses_diloco):
         require_attributes(CALLER, "trl", trainer, _ONLINE_ATTRIBUTES)
+        if trainer.args.use_vllm:
+            require_attributes(CALLER, "trl", trainer, ["_last_loaded_step"])
     elif problem := _generation_problem(trainer):  # distillation without accumulation has none
         if is_online(trainer):
             problem = online_problem(trainer, uses_diloco)

@@ -176,7 +176,9 @@ def _setting_text(value: Any) -> str:
 def nested_schedulers(name: str, scheduler: Any) -> Iterator[tuple[str, Any]]:
     """Yield a scheduler and all schedulers inside it, with their field names."""
     yield name, scheduler
-    for index, child in enumerate(getattr(scheduler, "_schedulers", ())):
+    has_children = isinstance(scheduler, lr_scheduler.SequentialLR | lr_scheduler.ChainedScheduler)
+    children = scheduler._schedulers if has_children else getattr(scheduler, "_schedulers", ())
+    for index, child in enumerate(children):
         yield from nested_schedulers(f"{name}.schedulers[{index}]", child)
 
 

@@ -246,23 +246,19 @@ def _patch_torch(torch: Any) -> None:
     replace_in_torch("broadcast_object_list", translating_paths)
 
 
-def _patch_save(module: Any) -> None:
-    module._save_state_dict = _synchronizing_save(module._save_state_dict)
-
-
-def _exempt_background_process(module: Any) -> None:
-    stock = module._AsyncCheckpointProcess._checkpointing_subprocess
+def _patch_checkpoints(package: Any) -> None:
+    """Wrap ``save``, but exempt the process of ``async_save``. If torch renames their modules, this fails."""
+    saver = package.state_dict_saver
+    saver._save_state_dict = _synchronizing_save(saver._save_state_dict)
+    process = package._async_process_executor._AsyncCheckpointProcess
+    stock = process._checkpointing_subprocess
 
     @wraps(stock)
     def run(*args: Any) -> None:
         del os.environ[SYNC_OUTPUT_VARIABLE]
         stock(*args)
 
-    module._AsyncCheckpointProcess._checkpointing_subprocess = staticmethod(run)
+    process._checkpointing_subprocess = staticmethod(run)
 
 
-PATCHES: dict[str, Patch] = {
-    "torch": _patch_torch,
-    "torch.distributed.checkpoint.state_dict_saver": _patch_save,
-    "torch.distributed.checkpoint._async_process_executor": _exempt_background_process,
-}
+PATCHES: dict[str, Patch] = {"torch": _patch_torch, "torch.distributed.checkpoint": _patch_checkpoints}
