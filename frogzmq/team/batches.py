@@ -75,6 +75,8 @@ class Batches(Generator[Any, None, None]):
         """Make a bar's total the number of this member's iterations, which resumes and failures change."""
         if bar is not None:
             bar.total = taken + max(self._steps - self._completed_steps(), at_least)
+            if hasattr(bar, "container"):  # the widget of tqdm.notebook has its own maximum
+                bar.container.children[1].max = bar.total
 
     def send(self, value: None) -> Any:
         return self._batches.send(value)

@@ -68,3 +68,5 @@ def _watch_uncaught_errors() -> None:
         previous(kind, error, trace)
 
     sys.excepthook = hook
+    if "IPython" in sys.modules and (shell := sys.modules["IPython"].get_ipython()):  # it ignores that hook
+        shell.events.register("post_run_cell", lambda result: explain(result and result.error_in_exec))

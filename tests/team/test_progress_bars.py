@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from types import SimpleNamespace
 
 import pyte
 import pytest
@@ -38,3 +39,17 @@ def test_the_bar_of_a_resumed_run_counts_the_remaining_steps(in_process, tmp_pat
             optimizer.zero_grad()
     assert f"| {shown} [" in output.getvalue().split("\r")[-1]
     assert len(batches) == 10
+
+
+def test_a_notebooks_widget_gets_the_bars_total(in_process):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    team = frogzmq.Team(model, optimizer)
+    bar = tqdm(team.batches(torch.ones(8, 1), global_batch_size=4, epochs=1), file=io.StringIO())
+    widget = SimpleNamespace(max=None)
+    bar.container = SimpleNamespace(children=[None, widget, None])
+    for x in bar:
+        team.backward(model(x).mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    assert widget.max == bar.total == 2
