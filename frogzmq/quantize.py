@@ -23,8 +23,3 @@ __all__ = [
     "encode",
     "row_bytes",
 ]
-
-# Names from earlier releases.
-CACHED_BLOCKS = CPU_BLOCKS_PER_SLICE
-blocks_of = block_count
-runs = block_slices
