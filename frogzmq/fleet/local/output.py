@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, TextIO
 
 from frogzmq.base.platform import terminal
+from frogzmq.base.text import printable_lines
 from frogzmq.fabric.config import environment
 from frogzmq.fleet.local.bar_records import encode_bars, encode_snapshots
 from frogzmq.fleet.local.screen import MAX_LIVE_ROWS, RankScreen, Row, visible_width
@@ -167,10 +168,11 @@ _active_terminal: Terminal | None = None  # set while the ranks' progress bars m
 
 def print_status(text: str) -> None:
     """Print a message of the launcher to stderr, without disturbing the progress bars."""
+    line = f"frogzmq run: {printable_lines(text)}"
     if display := _active_terminal:
-        display.print(f"frogzmq run: {text}")
+        display.print(line)
     else:
-        print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
+        print(line, file=sys.stderr, flush=True)
 
 
 def open_display(target: TextIO) -> Log | Terminal:

@@ -2,7 +2,7 @@
 
 This is a small terminal emulator that works on whole rows. Text after a carriage return replaces its row, and
 the cursor can move up and down. That covers tqdm, rich and hand-written progress lines. Colors and hyperlinks
-are kept, and all other escape sequences are dropped. The module does no I/O.
+are kept, and all other control codes are dropped. The module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,10 +21,14 @@ MAX_LIVE_ROWS = 200  # also how far the cursor can move up
 # as finished only after the cursor has stayed below it for this long, or when ordinary output follows.
 HOLD_S = 0.5
 
+_MAX_ESCAPE_CHARS = 2052  # the longest match of _ESCAPE
 _ESCAPE = (
     r"\x1b\[[0-?]{0,64}[ -/]?[@-~]|\x1b\][^\x07\x1b\n]{0,2048}(?:\x07|\x1b\\)|\x1b[()][0-~]|\x1b[0-Z\\^-~]"
 )
-_TOKEN = re.compile(rf"(\r\n|[\r\n\x08]|{_ESCAPE})")
+_CONTROLS = r"\x00-\x08\x0a-\x1f\x7f-\x9f\udc80-\udc9f"  # all but the tab; the last are undecoded bytes
+_TOKEN = re.compile(rf"(\r\n|{_ESCAPE}|[{_CONTROLS}])")
+# A color or a hyperlink. No other token becomes part of a row.
+_FINAL_STYLE = re.compile(rf"\x1b(?:\[[0-9;:]*m|\]8;[^{_CONTROLS}]*(?:\x07|\x1b\\))\Z")
 _INCOMPLETE_ESCAPE = re.compile(r"\x1b(?:\[[0-?]{0,64}[ -/]?|\][^\x07\x1b\n]{0,2048}\x1b?|[()])?\Z")
 _CURSOR_COMMAND = re.compile(r"\x1b\[(\d*)([ABEFGJK])")
 _TQDM_TIMES = r"\[[\d:]+(?:<[\d:?]+)?, [^\[\]]*\]"  # such as "[00:04<00:03, 1.88s/it]"
@@ -177,15 +181,18 @@ class RankScreen:
             self._move_down(now)
         elif token == "\r":
             self._return()
-        elif token == "\b":
-            row.text = row.text[:-1] if self._column is _Column.AFTER_TEXT else row.text
+        elif token == "\b" and self._column is _Column.AFTER_TEXT:
+            # The rest of a shortened color code could become another sequence.
+            while style := _FINAL_STYLE.search(row.text, len(row.text) - _MAX_ESCAPE_CHARS):
+                row.text, self._styles = row.text[: style.start()], style[0] + self._styles
+            row.text = row.text[:-1]
         elif token in (_HIDE_CURSOR, _SHOW_CURSOR):
             self._cursor_hidden = token == _HIDE_CURSOR
             self._frame_rows = 0
         elif command := _CURSOR_COMMAND.fullmatch(token):
             self._cursor_command(command[2], min(int(command[1] or 0), MAX_LIVE_ROWS), now)
-        elif token.startswith("\x1b]8;") or (token.startswith("\x1b[") and token.endswith("m")):
-            self._styles = (self._styles + token)[-MAX_ROW_CHARS:]
+        elif _FINAL_STYLE.match(token):
+            self._styles = self._styles + token if len(self._styles) < MAX_ROW_CHARS else token
 
     def _cursor_command(self, letter: str, number: int, now: float) -> None:
         if letter in "AF":

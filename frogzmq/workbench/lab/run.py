@@ -14,6 +14,7 @@ from pathlib import Path
 
 from frogzmq.base.platform.processes import terminate
 from frogzmq.fabric.config import environment
+from frogzmq.fleet.local.screen import plain_text
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 
 MASTER_PORT = 29500
@@ -24,7 +25,7 @@ POLL_INTERVAL_S = 0.05
 def print_line(origin: str, line: str) -> None:
     """Print a line of output, prefixed with its origin."""
     # print() writes the newline separately, so output from other threads could be interleaved.
-    sys.stdout.write(f"{origin} | {line}\n")
+    sys.stdout.write(f"{origin} | {plain_text(line)}\n")
     sys.stdout.flush()
 
 
