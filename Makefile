@@ -54,7 +54,8 @@ PORTABLE_TESTS ?= tests/base/platform tests/fabric/keys tests/base/test_files.py
 	tests/team/test_real_processes.py tests/fabric/wire/test_published.py \
 	tests/fabric/daemon/process/test_finding_the_peer.py tests/fabric/store/test_disk.py \
 	tests/fabric/store/test_checkout.py $(PORTABLE_WORKER_TESTS) tests/fleet/remote/test_snapshots.py \
-	tests/streaming/test_files.py tests/streaming/test_stream.py tests/fabric/daemon/test_workers.py
+	tests/streaming/test_files.py tests/streaming/test_stream.py tests/fabric/daemon/test_workers.py \
+	tests/fabric/daemon/discovery/test_access.py::test_another_local_user_reads_nothing_through_any_port
 
 portable: $(STAMP)
 	@rm -f $(FLAKY)

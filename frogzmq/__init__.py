@@ -179,7 +179,7 @@ def _autoload() -> None:
     """Register the backend at the end of ``import torch``. Never raises, as that would fail the import."""
     # Read the environment directly: `config` imports pydantic, which would slow down every `import torch`.
     environ = os.environ  # noqa: TID251
-    if environ.get("FROGZMQ_AUTOLOAD") == "0":
+    if environ.get("FROGZMQ_AUTOLOAD", "").strip() == "0":
         return
     try:
         _reveal_exit_codes()  # now, because `sys.exit(main())` looks that up before `main` creates a team

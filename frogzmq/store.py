@@ -35,7 +35,7 @@ def put(
 
     Files are shared in place, so they must stay unchanged until the others have fetched them. A state dict is
     copied into the store. This machine's peer is started if necessary, and keeps running after the script
-    exits. Every machine that is connected to it can fetch the content.
+    exits. Every paired machine can fetch the content. Credentials in a directory are left out, and logged.
 
     Args:
         content: The path of a file or directory, or a state dict. A state dict may contain tensors on any
@@ -58,14 +58,16 @@ def put(
         dataset = frogzmq.store.put("data/")
         ```
     """
-    _check_content(content)
+    if not isinstance(content, str | os.PathLike | Mapping):
+        hint = " Pass its state_dict()." if hasattr(content, "state_dict") else ""  # type: ignore[unreachable]
+        raise ConfigError(f"put() takes a path or a state dict, but got a {type(content).__name__}.{hint}")
     with Store.of_peer() as store:
         if isinstance(content, Mapping):
             manifest = _put_state(store, content, name, pin, progress)
         else:
             manifest = add_path(store, os.fspath(content), copy=copy, name=name, pin=pin, progress=progress)
     with StoreClient(persistent=True) as client:
-        client.refresh()
+        client.refresh(manifest.digest)
     return manifest.digest
 
 
@@ -126,12 +128,6 @@ def get(
         target = os.path.join(path, "") if os.fspath(dest or "").endswith(("/", os.sep)) else path
         download(client, store, digest, target, merge=force, progress=progress, stall_timeout_s=timeout)
         return path
-
-
-def _check_content(content: object) -> None:
-    if not isinstance(content, str | os.PathLike | Mapping):
-        hint = " Pass its state_dict()." if hasattr(content, "state_dict") else ""
-        raise ConfigError(f"put() takes a path or a state dict, but got a {type(content).__name__}.{hint}")
 
 
 def _put_state(

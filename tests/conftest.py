@@ -212,6 +212,14 @@ def own_pool() -> Iterator[Pool]:
     pool.close()
 
 
+@pytest.fixture(scope="module")
+def paired_pool() -> Iterator[Pool]:
+    """A pool whose machines are paired, as the init method ``frogzmq://`` requires."""
+    pool = Pool(is_paired=True)
+    yield pool
+    pool.close()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def one_thread() -> None:
     """Limit torch to one thread, as in a rank. On a busy machine, further threads make small tensors slow."""

@@ -51,8 +51,11 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
         rank = options.group_rank
         size = options.group_size
         ranks = options.global_ranks_in_group or ()
+        world = dist.group.WORLD
 
         def request(formed: FormedGroup) -> JoinGroup:
+            if ranks and isinstance(world, FrogProcessGroup):
+                _reject_other_machines(formed, world.membership.request)
             return JoinGroup(
                 gid=formed.gid,
                 job=job[:256],
@@ -64,7 +67,6 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
                 options=settings,
             )
 
-        world = dist.group.WORLD
         # With enable_reconfigure (torch 2.14), there is no rendezvous until `reconfigure` is called. Until
         # then, the group has a placeholder ID and no members.
         if getattr(options, "enable_reconfigure", False):
@@ -157,6 +159,17 @@ class PeerLiveness(Liveness):
             return self._client.queries.process(pid).groups > 0
         except DeadlineExceeded:
             return False
+
+
+def _reject_other_machines(subgroup: FormedGroup, world: JoinGroup) -> None:
+    """Reject a machine that has joined through the store while the job runs. Anyone can write to that."""
+    machines = {(member.who.peer, member.who.key) for member in world.members}
+    for member in subgroup.members:
+        if (member.who.peer, member.who.key) not in machines:
+            raise ConfigError(
+                f"Machine {member.who.name!r} claims rank {member.rank} of a new group, but is not part of "
+                "this job. Check that no other job uses the same MASTER_ADDR and MASTER_PORT."
+            )
 
 
 def _reject_mixed_backends() -> None:

@@ -65,8 +65,7 @@ class SharedClient:
     def identity(self) -> Identity:
         """Return the local peer's identity, with the address that routes to ``MASTER_ADDR`` first.
 
-        Other machines are most likely to reach this machine at that address. ``pub_endpoints``, the addresses
-        of the peer's publish socket, is a parallel list and is reordered to match.
+        Other machines are most likely to reach this machine at that address.
         """
         identity = self.client.welcome.who
         master = environment().get("MASTER_ADDR", "")
@@ -75,16 +74,12 @@ class SharedClient:
         from frogzmq.fabric.addresses import candidate_addresses
 
         preferred_hosts = candidate_addresses(master)
-        pub_by_endpoint = dict(zip(identity.endpoints, identity.pub_endpoints, strict=False))
 
         def preference(endpoint: str) -> int:
             host = host_of(endpoint)
             return preferred_hosts.index(host) if host in preferred_hosts else len(preferred_hosts)
 
-        endpoints = sorted(identity.endpoints, key=preference)
-        pub_endpoints = [pub_by_endpoint[endpoint] for endpoint in endpoints if endpoint in pub_by_endpoint]
-        pub_endpoints += identity.pub_endpoints[len(identity.endpoints) :]
-        return identity.model_copy(update={"endpoints": endpoints, "pub_endpoints": pub_endpoints})
+        return identity.model_copy(update={"endpoints": sorted(identity.endpoints, key=preference)})
 
 
 _shared: SharedClient | None = None

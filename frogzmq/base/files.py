@@ -42,15 +42,11 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)  # the disk is full, or the user
 MIN_FREE_BYTES = 1 << 20  # a disk with less free space counts as full
 MAX_QUOTED_CHARS = 80
 MAX_TOML_BYTES = 1 << 20  # settings, layouts and scenarios
+MAX_TEXT_BYTES = 4 << 20  # requirements, sweeps and other files with an item on each line
+MAX_SCRIPT_BYTES = 64 << 20
 MAX_JSON_BYTES = 64 << 20  # campaign records grow with every run
 MAX_NESTING = 32  # levels of tables and arrays, including the top level
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # starts with the UTF-16 LE mark, so it must be tested first
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_UTF16_AND_UTF32_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 _TOML_LINE = re.compile(r"at line (\d+)")
 _TOML_STRING_OR_COMMENT = re.compile(
@@ -65,26 +61,25 @@ _LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*[\w-]+[ \t]*){{{MAX_NESTING}}}")
 
 
 # --------------------------------------------------------------------------- reading
-def decode(data: bytes) -> str:
-    """Decode text, and normalize line endings to ``\\n``.
+def decode(data: bytes, *, lenient: bool = False) -> str:
+    """Decode text as UTF-8, or as its byte order mark says, and normalize line endings to ``\\n``.
 
-    UTF-8 and UTF-16 are accepted with or without a byte order mark, and UTF-32 only with one. Other encodings
-    are not guessed, because a wrong guess would silently corrupt names.
+    With ``lenient``, nothing is refused, line endings stay as they are, and invalid UTF-8 becomes lone
+    surrogates, as it does in file names.
 
     Raises:
         ValueError: If the data is not valid text. The message is a fragment that gives the line number.
     """
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "")
-    if not encoding and b"\0" in data[:4]:  # UTF-16 without a mark: every other byte of ASCII text is zero
-        encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
+    encoding = json.detect_encoding(data) if data.startswith(_UTF16_AND_UTF32_MARKS) else "utf-8"
+    if lenient:
+        return data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "replace").lstrip("\ufeff")
     try:
-        text = data.decode(encoding or "utf-8")
+        text = data.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as error:
-        before = error.object[: error.start].decode(encoding or "utf-8", "replace")
-        line = len(re.findall(r"\r\n?|\n", before)) + 1
-        raise ValueError(
-            f"line {line} is not valid {(encoding or 'utf-8').upper()} text. Save the file as UTF-8"
-        ) from None
+        line = len(re.split(r"\r\n?|\n", decode(data[: error.start], lenient=True)))
+        raise ValueError(f"line {line} is not valid {encoding.upper()}. Save the file as UTF-8") from None
+    if "\0" in text:
+        raise ValueError("it is binary data, or UTF-16 without a byte order mark. Save the file as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -94,19 +89,21 @@ def read_toml(path: Path, description: str = "configuration") -> dict[str, Any]:
     Raises:
         ConfigError: If the file is unreadable, exceeds a limit, or is invalid. Quotes the invalid line.
     """
-    data = _read_limited(path, description, MAX_TOML_BYTES)
     try:
-        text = decode(data)
-        # Checked before parsing: tomllib needs quadratic time and memory for a key such as a.b.c.d...
-        if _LONG_DOTTED_KEY.search(_TOML_STRING_OR_COMMENT.sub("_", text)):
-            raise _too_deep(path)
-        return _parse_limited(tomllib.loads, text, path)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(
-            f"{path} is not a valid TOML file: {error}{_quote_error_line(text, str(error))}."
-        ) from None
+        return parse_toml(decode(read_limited(path, description, MAX_TOML_BYTES)), path)
     except ValueError as error:
         raise ConfigError(f"{path} is not a valid TOML file: {error}.") from None
+
+
+def parse_toml(text: str, path: Path) -> dict[str, Any]:
+    """Parse TOML from ``path``. Raise ``ValueError`` if it is invalid, or ``ConfigError`` if too deep."""
+    # Checked before parsing: tomllib needs quadratic time and memory for a key such as a.b.c.d...
+    if _LONG_DOTTED_KEY.search(_TOML_STRING_OR_COMMENT.sub("_", text)):
+        raise _too_deep(path)
+    try:
+        return _parse_limited(tomllib.loads, text, path)
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(f"{error}{_quote_error_line(text, str(error))}") from None
 
 
 def _quote_error_line(text: str, message: str) -> str:
@@ -133,7 +130,7 @@ def read_json(path: Path, description: str) -> Any:
     Raises:
         ConfigError: If the file is unreadable, exceeds a limit, or is invalid.
     """
-    return parse_json(_read_limited(path, description, MAX_JSON_BYTES), path, description)
+    return parse_json(read_limited(path, description, MAX_JSON_BYTES), path, description)
 
 
 def file_version(path: Path) -> tuple[int, int, int] | None:
@@ -152,8 +149,8 @@ def parse_json(data: bytes, path: Path, description: str) -> Any:
         raise ConfigError(f"{path} is not a valid {description}: {error}.") from None
 
 
-def _read_limited(path: Path, description: str, max_bytes: int) -> bytes:
-    """Read a file, but stop at the limit. The size is not known in advance for pipes and devices."""
+def read_limited(path: Path, description: str, max_bytes: int = MAX_TEXT_BYTES) -> bytes:
+    """Read a file, which may be a pipe. Raise ``ConfigError`` if it is unreadable or too large."""
     with explain_os_errors(f"Cannot read the {description} from {path}", path), path.open("rb") as file:
         data = file.read(max_bytes + 1)
     if len(data) > max_bytes:
@@ -198,7 +195,7 @@ def expand_path(path: str | Path, env: Mapping[str, str], source: str = "") -> P
     text = os.fspath(path)
     if text == "~" or text.startswith(("~/", f"~{os.sep}")):
         text = os.path.join(home_dir(env), text[2:])
-    elif text.startswith("~"):
+    elif text.startswith("~") and text.isprintable():
         text = os.path.expanduser(text)  # another user's home directory
     if "$" not in text or os.path.exists(text):
         return Path(text)
@@ -359,10 +356,12 @@ def explain_os_errors(
 
 @contextmanager
 def translate_disk_full_errors(path: Path) -> Iterator[None]:
-    """Convert a disk-full error into ``StoreFull``. ``path`` is reported if the error has no file name."""
+    """Report a full disk as ``StoreFull``, and too long a name. ``path`` is for errors without a name."""
     try:
         yield
     except OSError as error:
+        if error.errno == errno.ENAMETOOLONG:
+            raise ConfigError(f"{str(error.filename)[:MAX_QUOTED_CHARS]}...: {error.strerror}.") from None
         if error.errno not in DISK_FULL_ERRNOS:
             raise
         failed_path = Path(error.filename) if isinstance(error.filename, str) else path.absolute()

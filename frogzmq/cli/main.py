@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import gc
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import typer
 
 from frogzmq.base import platform
-from frogzmq.cli import hook_options, options
+from frogzmq.cli import hook_options, options, torchrun_options
 from frogzmq.cli.fleet import add, upgrade
 from frogzmq.cli.jobs.commands import jobs, logs
 from frogzmq.cli.options import RuntimeDir
@@ -138,9 +138,17 @@ class RunCommand(SectionedCommand):
         "Share workers with other jobs": ("--gpus", "--gpu-memory", "--time-limit"),
     }
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        params = [param for param in self.params if not getattr(param, "is_flag", False)]
+        foreign, args = torchrun_options.extract(args, [flag for param in params for flag in param.opts])
+        args = super().parse_args(ctx, args)
+        ctx.obj = torchrun_options.apply(foreign, ctx.params)
+        return args
+
 
 @app.command(cls=RunCommand, context_settings=PASS_THROUGH_ARGS)
 def run(  # noqa: PLR0913  one parameter per option
+    ctx: typer.Context,
     script: Annotated[
         str,
         typer.Argument(
@@ -169,8 +177,8 @@ def run(  # noqa: PLR0913  one parameter per option
         typer.Option(
             min=1,
             max=4096,
-            help="Number of ranks to start on this machine, or with --on on each machine. Default: 1, or "
-            "with --on one per accelerator.",
+            help="Number of ranks to start on this machine, or with --on on each machine, or gpu, xpu, cpu "
+            "or auto as for torchrun. Default: 1, or with --on one per accelerator.",
         ),
     ] = None,
     job: Annotated[
@@ -291,36 +299,21 @@ def run(  # noqa: PLR0913  one parameter per option
             sync_output=sync_output,
         )
         raise typer.Exit(launch(line, how))
-    given: dict[str, object] = {
-        "--share": share,
-        "--output": output,
-        "--sync-output": sync_output,
-        "--no-sync-output": sync_output is False,
-        "--env": env,
-        "--detach": detach,
-        "--queue": queue,
-        "--sweep": sweep,
-        "--rerun": rerun,
-        "--gpus": gpus,
-        "--retries": retries,
-        "--time-limit": time_limit,
-        "--gpu-memory": gpu_memory,
-        "--max-restarts": max_restarts is not None,
-    }
-    _refuse_without_workers(given)
+    _refuse_without_workers({**ctx.params, "no_sync_output": sync_output is False})
     from frogzmq.cli.run_locally import LocalRun, run_locally
 
     local = LocalRun(script, arguments or [], module, job, nnodes, nproc_per_node or 1, node_rank, timeout)
-    raise typer.Exit(run_locally(local._replace(choice=choice), hooks, runtime))
+    raise typer.Exit(run_locally(local._replace(choice=choice, scope=ctx.obj), hooks, runtime))
 
 
-def _refuse_without_workers(given: dict[str, object]) -> None:
-    for option, value in given.items():
-        if value:
-            raise ConfigError(
-                f"{option} requires --on, as in `frogzmq run --on all`. If the option is meant for the "
-                "script, put it after the script's name."
-            )
+def _refuse_without_workers(values: dict[str, object]) -> None:
+    names = ["share", "output", "sync_output", "no_sync_output", "env", "detach"]
+    names += ["queue", "sweep", "rerun", "retries", "gpus", "gpu_memory", "time_limit"]
+    if name := next(filter(values.get, names), None):
+        raise ConfigError(
+            f"--{name.replace('_', '-')} requires --on, as in `frogzmq run --on all`. Otherwise leave it "
+            "out, or if it is meant for the script, put it after the script's name."
+        )
 
 
 def _last_output(outputs: list[str] | None) -> str | None:
@@ -440,6 +433,7 @@ def peek(  # noqa: PLR0913  one parameter per option
     with FROGZMQ_RECEIPTS=1. The exit code is 1 if the receipts differ between machines or ranks.
     """
     from frogzmq.cli.monitor.peek import peek as show
+    from frogzmq.cli.monitor.peek import show_receipts
 
     report_unknown_variables()
     if web and (once or as_json or receipts):
@@ -447,8 +441,6 @@ def peek(  # noqa: PLR0913  one parameter per option
     if not web and (host or bind or port is not None):
         raise ConfigError("--port, --host and --bind require --web.")
     if receipts:
-        from frogzmq.cli.monitor.peek import show_receipts
-
         difference = show_receipts(directories or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
         raise typer.Exit(EXIT_CHECK_FAILED if difference else 0)
     if directories:

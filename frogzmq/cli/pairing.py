@@ -15,7 +15,7 @@ from typing import Any
 
 from rich.text import Text
 
-from frogzmq.base.files import decode, expand_path
+from frogzmq.base.files import decode, expand_path, read_limited
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.addresses import DEFAULT_PORT, as_endpoint
@@ -69,8 +69,8 @@ def print_public_key(runtime: Path | None) -> None:
 def allow(runtime: Path | None, target: str, addresses: list[str], name: str, *, everywhere: bool) -> None:
     """Authorize the machine with the name or key ``target``. ``name`` is an optional local alias for it."""
     endpoints = [as_endpoint(address, DEFAULT_PORT) for address in addresses]
-    if len(name) > limits.NAME_CHARS:
-        raise ConfigError(f"--name is too long. Use at most {limits.NAME_CHARS} characters.")
+    if len(name) > limits.NAME_CHARS or not name.isprintable():
+        raise ConfigError(f"--name: Use at most {limits.NAME_CHARS} printable characters.")
     hint = "To allow a new machine, pass its key: the 64 hex digits that `frogzmq keygen` prints there."
     machine, query_error = _resolve_other_machine(runtime, target, "allow", hint)
     with locate_peer_files(runtime)[1].edit() as contents:
@@ -297,20 +297,19 @@ def invite(runtime: Path | None, valid_for: str) -> None:
             "Cannot create an invite token, because encryption is off on this machine's peer and pairing "
             "requires keys. Remove `encryption` from its settings."
         )
-    token = keys.make_token(me.key, me.endpoints)
+    token = keys.make_token(me.key, me.endpoints or [me.local_endpoint])  # for another local user
     with locate_peer_files(runtime)[1].edit() as contents:
         retained = [row for row in contents.invites if row.until > time.time() - INVITE_RETENTION_S]
         contents.invites = [
             *retained[1 - MAX_INVITES :],  # the most recent invites, leaving space for the new one
             Invite(key=token.key_pair().public, until=expires_at),
         ]
-    address_text = ", ".join(token.endpoints) or "an address that `frogzmq join` discovers on the LAN"
     expiry_text = time.strftime("%Y-%m-%d %H:%M", time.localtime(expires_at))
     print_note(
         f"The token below can be used once, until {expiry_text}. On the other machine, run: "
         "frogzmq join TOKEN\n"
-        f"That machine will connect to {address_text}. Anyone with the token can join, so share it "
-        "privately."
+        f"That machine will connect to {', '.join(token.endpoints)}. Anyone with the token can join, so "
+        "share it privately."
     )
     print(keys.write_token(token))
 
@@ -364,9 +363,6 @@ def _read_token_argument(text: str) -> str:
     try:
         if text == "-":
             return decode(sys.stdin.buffer.read(4096))
-        if not os.path.isfile(file):
-            return text
-        with file.open("rb") as stream:
-            return decode(stream.read(4096))
+        return decode(read_limited(file, "token")) if os.path.isfile(file) else text
     except (OSError, ValueError) as error:
         raise ConfigError(f"Cannot read a token from {text}: {error}") from None

@@ -13,6 +13,7 @@ from frogzmq.fabric.config import as_range
 from frogzmq.fabric.wire.limits import TEAM_MEMBERS
 from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fleet.local import launcher, scripts
+from frogzmq.fleet.remote.unused_gpus import hide_unusable_gpus
 from frogzmq.integrations.programs.hooks import Hooks
 
 DIGEST_CHARS = 6
@@ -30,6 +31,7 @@ class LocalRun(NamedTuple):
     node_rank: int
     timeout_s: float
     choice: RunChoice = RunChoice.DEFAULT
+    scope: str = ""  #: Separates jobs of one script, as torchrun's master address does.
 
 
 def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int:
@@ -40,13 +42,14 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
         scripts.require_python_script(Path(run.script), run.script)
         command = [sys.executable, run.script, *run.arguments]
     name, nnodes = fit_name(Path(run.script).name, SCRIPT_NAME_CHARS), "1"
+    words = [run.scope] if run.scope else []
     if hooks is not None and hooks.mode == "team":
         nnodes = f"1:{TEAM_MEMBERS}"
-        words = [*run.arguments, *hooks.batch_flags]
+        words += [*run.arguments, *hooks.batch_flags]
         if hooks.seed:
             words.append(f"--seed={hooks.seed}")
-        if words:  # all experiments with a program would otherwise join one team
-            name = f"{name}-{digest_words(words)[:DIGEST_CHARS]}"
+    if words:  # all experiments with a program would otherwise join one job
+        name = f"{name}-{digest_words(words)[:DIGEST_CHARS]}"
     if run.nnodes is not None:
         nnodes = run.nnodes
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")
@@ -67,4 +70,5 @@ def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int
         choice=run.choice,
         chosen_name=run.job,
     )
+    hide_unusable_gpus()
     return launcher.launch(spec, runtime)

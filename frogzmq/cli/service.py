@@ -14,6 +14,7 @@ from frogzmq.base.compat import module_command
 from frogzmq.base.files import expand_path, explain_os_errors, read_json, write_atomic
 from frogzmq.base.platform import local_socket, processes
 from frogzmq.base.platform.files import current_user, make_private_dir
+from frogzmq.base.platform.shell import quote
 from frogzmq.cli import worker as worker_commands
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.client.peer_query import PeerQuery
@@ -330,7 +331,7 @@ def _set_up_lingering(enable: bool) -> None:
             return
     print_note(
         f"frogzmq: warning: {problem}, so the peer runs only while you are logged in. To keep it running: "
-        f"sudo loginctl enable-linger {current_user()}"
+        f"sudo loginctl enable-linger {quote(current_user())}"
     )
 
 

@@ -52,8 +52,8 @@ def add(
 ) -> None:
     """Share a file or directory, and print its digest.
 
-    The files stay where they are and are not copied. Symbolic links are followed. This machine's peer is
-    started if necessary and keeps running, so that every machine that is connected to it can fetch them.
+    The files are not copied. Symbolic links are followed, and credentials in a directory are left out. This
+    machine's peer is started if necessary and keeps running, so that every paired machine can fetch them.
     """
     with Store.of_peer(runtime) as store, ProgressBars() as bars:
         progress = bars.reporter(f"Adding {path}")
@@ -157,11 +157,9 @@ def gc(
     """
     with Store.of_peer(runtime) as store:
         report = store.gc(everything=everything)
-        count = len(report.removed)
-        print(
-            f"Removed {count} {'entry' if count == 1 else 'entries'} and freed "
-            f"{format_bytes(report.freed_bytes)}. The store uses {format_bytes(store.used_bytes())}."
-        )
+        removed = "1 entry" if len(report.removed) == 1 else f"{len(report.removed)} entries"
+        freed, used = format_bytes(report.freed_bytes), format_bytes(store.used_bytes())
+    print(f"Removed {removed} and freed {freed}. The store uses {used}.")
 
 
 @app.command()

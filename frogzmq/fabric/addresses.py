@@ -268,7 +268,7 @@ def as_endpoint(text: str, default_port: int) -> str:
     if not colon:
         host = address
         port_text = str(default_port)
-    valid_port = port_text.isascii() and port_text.isdigit() and 0 < int(port_text) < 1 << 16
+    valid_port = re.fullmatch("[0-9]{1,5}", port_text) and 0 < int(port_text) < 1 << 16
     if not valid_port or not _HOST.fullmatch(host):
         raise ConfigError(
             f"{text!r} is not a valid address. Use a form such as "

@@ -13,6 +13,7 @@ import ipaddress
 import os
 import re
 import warnings
+from collections import ChainMap
 from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from pathlib import Path
@@ -197,7 +198,7 @@ MEMORY_SHARE_VARIABLE = "FROGZMQ_MEMORY_SHARE"
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]
 
-_QUANTITY = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(\D*?)\s*")
+_QUANTITY = re.compile(r"(\d{1,30}(?:\.\d+)?)\s*([^\d\s]*)")
 _BYTE_UNITS = {"": 1, "b": 1}
 _BYTE_UNITS |= {f"{p}b": 1000 ** (i + 1) for i, p in enumerate("kmgt")}
 _BYTE_UNITS |= {f"{p}ib": 1024 ** (i + 1) for i, p in enumerate("kmgt")}
@@ -230,7 +231,7 @@ def _parse_quantity(value: object, units: Mapping[str, float], expected: str) ->
 
     ``expected`` describes the valid values, as a fragment that completes "It must be ...".
     """
-    match = _QUANTITY.fullmatch(value) if isinstance(value, str) else None
+    match = _QUANTITY.fullmatch(value.strip()) if isinstance(value, str) else None
     if match is None or match[2].lower() not in units:
         raise ValueError(expected)
     return float(match[1]) * units[match[2].lower()]
@@ -458,8 +459,17 @@ class PeerConfig(BaseModel):
         return self.tcp_mss
 
 
+class _Variables(ChainMap[str, str]):
+    """A view of an environment that strips our variables, which may come from a file with CRLF."""
+
+    def __getitem__(self, name: str) -> str:
+        value = super().__getitem__(name)
+        return value.strip() if name.startswith("FROGZMQ_") else value
+
+
 def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
-    return os.environ if env is None else env
+    """Return ``env`` or this process's variables, without whitespace around the values of FROGZMQ_*."""
+    return _Variables(os.environ if env is None else env)  # type: ignore[arg-type]  # it is only read
 
 
 def auxiliary_environment(env: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -657,7 +667,7 @@ def _bool_option(name: str, argument: bool | None, env: Mapping[str, str]) -> bo
     if argument is not None:
         raise ConfigError(f"{name}: {argument!r} is not allowed. It must be True or False.")
     variable = f"FROGZMQ_{name.upper()}"
-    value = env.get(variable, "").strip().lower()
+    value = env.get(variable, "").lower()
     if value not in _BOOLEANS:
         raise ConfigError(f"{variable}: Unknown value {value!r}. Use 1 or 0.")
     return _BOOLEANS[value]
@@ -665,7 +675,7 @@ def _bool_option(name: str, argument: bool | None, env: Mapping[str, str]) -> bo
 
 def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
     names = list(allowed)
-    normalized = value.strip().lower()  # an env file saved on Windows leaves a trailing carriage return
+    normalized = value.strip().lower()
     if normalized in names:
         return normalized
     raise ConfigError(

@@ -93,7 +93,7 @@ class SafetensorsCheckpoint:
                 raise ConfigError(
                     f"Cannot read {path}: {error.strerror}. Check the file and its permissions."
                 ) from None
-            except (ValueError, LookupError, TypeError, AttributeError):
+            except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
                 raise ConfigError(
                     f"{path} is incomplete, or is not a safetensors file. Download or copy it again."
                 ) from None

@@ -19,7 +19,7 @@ from frogzmq.fabric.config import load_config
 TEXT = 'name = "Größe"\nuplink = "8Mbit"\n'
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("line_ending", ["\n", "\r\n", "\r"])
 def test_settings_are_read_in_all_common_encodings(tmp_path: Path, encoding: str, line_ending: str) -> None:
     path = tmp_path / "peer.toml"
@@ -33,6 +33,24 @@ def test_invalid_utf8_is_rejected_with_its_line_number(tmp_path: Path) -> None:
     path.write_bytes(b'port = 0\nname = "Gr\xf6\xdfe"\n')
     with pytest.raises(ConfigError, match=r"peer\.toml .*line 2 .*Save the file as UTF-8"):
         load_config(path, {})
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_utf16_without_a_mark_is_named_as_the_cause(encoding: str) -> None:
+    with pytest.raises(ValueError, match="UTF-16 without a byte order mark"):
+        files.decode("port = 0".encode(encoding))
+
+
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        (b"\xef\xbb\xbfa\r\n\xe9\0", "a\r\n\udce9\0"),
+        ("\ufeffé\r".encode("utf-16-be") + b"x", "é\r\ufffd"),
+        ("\ufeffé".encode("utf-32-be"), "é"),
+    ],
+)
+def test_lenient_decoding_refuses_nothing(data: bytes, text: str) -> None:
+    assert files.decode(data, lenient=True) == text
 
 
 def test_windows_path_in_double_quotes_gets_a_hint(tmp_path: Path) -> None:

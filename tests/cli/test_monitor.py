@@ -51,7 +51,8 @@ def block_second_all_reduce(me: NumpyRank) -> None:
 def blocked_job(tmp_path: Path) -> Iterator[tuple[list[PeerProcess], Any]]:
     """Yield two peers, and the rank on the second peer that blocks an all-reduce by not calling it."""
     with Fleet(tmp_path) as fleet, NumpyJob(tmp_path) as job:
-        peers = [fleet.start(name="alpha"), fleet.start(name=BETA)]
+        alpha = fleet.start(name="alpha")
+        peers = [alpha, fleet.start(name=BETA, paired_with=alpha)]
         ranks = job.start(block_second_all_reduce, 2, peers, processes=[1])
         ranks[1].expect("ready")
         peers[0].wait_for(lambda snapshot: any(op["age_s"] > 1.5 for op in snapshot["groups"][0]["ops"]))
@@ -251,8 +252,7 @@ def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
 @pytest.mark.integration
 def test_idle_machine_refreshes_its_rtt_when_monitored(tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        address = fleet.start().peek()["me"]["local_endpoint"]
-        peer = fleet.start(config=f'peers = ["{address}"]')
+        peer = fleet.start(paired_with=fleet.start())
         first = peer.wait_for(lambda snapshot: snapshot["peers"][0].get("rtt_s"))["peers"][0]["rtt_s"]
         read_state_once(peer.runtime_dir)
         peer.wait_for(lambda snapshot: snapshot["peers"][0]["rtt_s"] != first)

@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
@@ -31,6 +32,8 @@ from support.networks.labs import lab_name
 from support.running.ports import free_port
 from support.running.waiting import wait_until
 
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena
 from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import load_layout
@@ -59,7 +62,7 @@ class Job(NamedTuple):
 
 @contextmanager
 def running_job(layout: str, example: str, arguments: list[list[str]]) -> Iterator[Job]:
-    """Run an example on each machine of a layout, with that machine's arguments."""
+    """Run an example on each machine, with that machine's arguments. The first and the last are paired."""
     if unavailable_reason():
         pytest.skip(unavailable_reason())
     with ExitStack() as stack:
@@ -77,6 +80,11 @@ def running_job(layout: str, example: str, arguments: list[list[str]]) -> Iterat
 
         for host in range(4):
             job.runtime_dirs.append(base / str(host))
+            job.runtime_dirs[host].mkdir(mode=0o700)
+        for one, other in permutations([job.runtime_dirs[0], job.runtime_dirs[-1]]):
+            with KnownHosts(one).edit() as hosts:
+                hosts.allow(load_or_create(other).public, "", [])
+        for host in range(4):
             stack.callback(remove_stale_arena, arena_directories(job.runtime_dirs[host])[0], 1.0)
             start(host, "-m", "frogzmq", "peer")
             job.ranks.append(start(host, ROOT / "examples" / example, *arguments[host]))
@@ -245,6 +253,7 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
             os.kill(pid, signal.SIGKILL)
         expect(page.locator("#reasons")).to_contain_text(re.compile("home-3 is down: .* has stopped"))
         expect(page.locator("#events")).to_contain_text("home-4 | lost: peer home-3")
+        expect(page.locator("#events")).not_to_contain_text("home-2 |")  # A partner's events are private.
         expect(page.locator("[aria-sort=descending] button")).to_be_focused()
         page.set_viewport_size({"width": 375, "height": 860})
         assert page.locator("html").evaluate("root => root.scrollWidth") == 375

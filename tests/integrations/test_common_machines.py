@@ -56,12 +56,12 @@ USES = {
     "Arc 140V": {"gpu", "Triton"},
     "Apple M2": {"gpu"},
 }
-# Where TRL's own command cannot train: its error, and what `frogzmq doctor` reports.
+# Where TRL's own command cannot use the GPU: its error, if any, and what `frogzmq doctor` reports.
 SFT_FAILURES = {
     "RTX 4090 without gcc": ("Failed to find C compiler", "Triton: It needs"),
     "RTX 3060 without headers": ("gcc returned non-zero", "Triton: It needs"),
-    "V100 with driver 535": ("driver on your system is too old", "is too old for torch"),
-    "RTX 5090 with driver 570": ("driver on your system is too old", "is too old for torch"),
+    "V100 with driver 535": ("", "is too old for torch"),
+    "RTX 5090 with driver 570": ("", "is too old for torch"),
     "GTX 1080 Ti": ("no kernel image", "has no kernels"),
 }
 MIXED_TEAM = ["RTX 3090", "T4", "Apple M2", "V100 with driver 535", "CPU"]

@@ -29,7 +29,8 @@ INTRO = """# Configuration
 All settings are optional. An invalid value or an unknown key is an error that says where it was set and what
 is allowed. An unknown environment variable that starts with `FROGZMQ_` causes only a warning.
 
-Units and keywords are case-insensitive. A TOML file is limited to 1 MiB and 32 levels of nesting.
+Units and keywords are case-insensitive. Whitespace around the value of a `FROGZMQ_` variable is ignored.
+Files are UTF-8, or what their byte order mark says, and have [limits](tuning.md#input).
 """
 VARIABLES = """## Environment variables
 

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import math
 import os
-import re
-import shlex
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -258,29 +256,6 @@ def trim_heap() -> None:
 
 
 # ------------------------------------------------------------------------------ commands for messages
-def shell_command(arguments: Sequence[str | os.PathLike[str]]) -> str:
-    """Quote a command so that the user can paste it into this system's shell."""
-    quote = _quote_for_windows if sys.platform == "win32" else _quote
-    return " ".join(quote(os.fspath(argument)) for argument in arguments)
-
-
-def _quote_for_windows(word: str) -> str:
-    """Quote a word for both PowerShell and cmd.exe. If no form suits both, it is for PowerShell."""
-    if re.fullmatch(r"[\w.:/\\+-]+", word):
-        return word
-    if re.search('[$`%"“”„]', word):
-        return "'" + re.sub("['‘’‚‛]", r"\g<0>\g<0>", word) + "'"  # PowerShell accepts typographic quotes
-    return '"' + re.sub(r"\\+\Z", r"\g<0>\g<0>", word) + '"'
-
-
-def _quote(word: str) -> str:
-    """Quote a word for a POSIX shell. Control characters are spelled out, so that it is safe to print."""
-    if word.isprintable():
-        return shlex.quote(word)
-    plain = set(range(0x20, 0x7F)) - set(b"'\\")
-    return "$'" + "".join(chr(byte) if byte in plain else f"\\{byte:03o}" for byte in os.fsencode(word)) + "'"
-
-
 def kill_command(pid: int) -> str:
     """Return the shell command that forces a process to exit."""
     return f"taskkill /F /PID {pid}" if sys.platform == "win32" else f"kill -9 {pid}"

@@ -24,8 +24,8 @@ from frogzmq.fleet.commands import EXIT_ERROR, console, print_note
 
 RUN_ID_CHARS = 8  # shown to users
 SERVING_ADVICE = (
-    "A machine serves its checkpoints only while its peer runs. Start `frogzmq peer` on a machine that has "
-    "trained, and check `frogzmq peers`."
+    "A machine serves its checkpoints only while its peer runs. Start `frogzmq peer` on a paired machine "
+    "that has trained, and check `frogzmq peers`."
 )
 
 

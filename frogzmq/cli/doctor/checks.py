@@ -15,6 +15,7 @@ import frogzmq
 from frogzmq.base.findings import Finding
 from frogzmq.base.platform import system
 from frogzmq.base.platform.processes import is_alive
+from frogzmq.base.platform.shell import quote_operand
 from frogzmq.base.text import format_bytes, format_duration, plural
 from frogzmq.cli.doctor import system_checks
 from frogzmq.cli.formatting import describe_route_with_reason, describe_skew, spell_out_routes
@@ -308,7 +309,8 @@ def _reinstall_advice(link: MachineStatus, snapshot: PeerSnapshot) -> str:
     running: list[MachineStatus | Identity] = [other for other in snapshot.links if other.state == "up"]
     for other in (*running, snapshot.me):
         if base_name(other.name, other.peer) == name:
-            return f"If it was reinstalled and is now {other.name}, run `frogzmq forget {link.name}`."
+            command = f"frogzmq forget {quote_operand(link.name)}"
+            return f"If it was reinstalled and is now {other.name}, run `{command}`."
     return ""
 
 

@@ -9,6 +9,7 @@ from frogzmq.base import platform
 from frogzmq.base.files import disk_of
 from frogzmq.base.findings import Finding
 from frogzmq.base.platform import files, processes, shared_memory, system, wsl
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes
 from frogzmq.fabric.addresses import candidate_addresses
 from frogzmq.fabric.memory.arena import arena_directories, remove_stale_arena, remove_stale_arenas
@@ -64,7 +65,7 @@ def _check_tmpfs(directory: Path) -> Finding:
     fix = (
         "In Docker, use `docker run --shm-size=8g` (or --ipc=host). In Kubernetes, mount an emptyDir with "
         "`medium: Memory` there. Otherwise, run "
-        f"`mount -o remount,size=8G {directory}`."
+        f"`mount -o remount,size=8G {quote(directory)}`."
     )
     return Finding("note", f"{text} Larger tensors are passed through a regular file, which is slower.", fix)
 

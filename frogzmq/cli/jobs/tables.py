@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines

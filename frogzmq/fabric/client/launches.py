@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import LAUNCH_VARIABLE, environment
 from frogzmq.fabric.wire.runs import Refusal, RunChoice, TrainingReport

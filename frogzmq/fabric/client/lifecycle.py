@@ -42,6 +42,7 @@ from frogzmq.base.files import expand_path, translate_disk_full_errors
 from frogzmq.base.logs import log_routine
 from frogzmq.base.platform import check_selection, children, forks, local_socket, processes, signals
 from frogzmq.base.platform.files import lock, open_file
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.fabric.config import (
     auxiliary_environment,
@@ -180,7 +181,7 @@ def _replace(peer: ControlConnection, env: Mapping[str, str], *, persistent: boo
 
 def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mapping[str, str]) -> None:
     """Have systemd restart the peer. A peer started from here would compete with the service."""
-    command = processes.shell_command(unit.restart_command)
+    command = shell_command(unit.restart_command)
     if not unit.is_user_unit:
         raise PeerUnreachable(f"The system service {unit.name} runs this peer. Restart it with: {command}")
     # Cron jobs lack the variable that systemctl needs to find the user's service manager.

@@ -159,10 +159,13 @@ class StoreClient(Closable):
             return connection
 
     # ---------------------------------------------------------------------- catalog
-    def refresh(self) -> None:
-        """Make the peer read the store's entries now and gossip them, instead of at its next poll."""
+    def refresh(self, added: str | None = None) -> None:
+        """Make the peer read the store's entries now and gossip them, instead of at its next poll.
+
+        The machines of this process's job may read the content ``added``, even if they are not paired.
+        """
         with closing(self._connect()) as connection:
-            connection.send(RefreshStore())
+            connection.send(RefreshStore(content=added))
             _expect(connection, StoreRefreshed)
 
     def catalog(self) -> list[CatalogRow]:

@@ -56,6 +56,7 @@ class Links(Protocol):
     def is_up(self, peer: PeerId) -> bool: ...
     def name_of(self, peer: PeerId) -> str: ...
     def other_protocol(self, peer: PeerId) -> int | None: ...
+    def may_call(self, peer: PeerId, service: ConnId) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -158,7 +159,7 @@ class CallRouter:
             return
         conn = self._services.get(request.service)
         name = self._links.name_of(self._me)
-        if conn is None:
+        if conn is None or not (peer == self._me or self._links.may_call(peer, conn)):
             text = f"No process on {name} provides {request.service!r}."
             self._reply(key, b"", "ServiceUnavailable", text, now, out)
         elif sum(call.key[0] == peer for call in self._incoming.values()) >= limits.CALLS_PER_CALLER:

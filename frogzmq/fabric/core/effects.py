@@ -42,7 +42,7 @@ class Attach:
 
     peer: PeerId
     endpoint: str
-    pub_endpoint: str = ""  # The peer's socket for `Publish` broadcasts, or empty to not subscribe.
+    pub_port: int = 0  # The peer's port for `Publish` broadcasts, or 0 to not subscribe.
     # Whether chunks will follow. If so, the driver opens the lanes: the parallel connections that carry
     # chunks.
     bulk: bool = field(default=True, repr=False)

@@ -120,6 +120,7 @@ class FetchStarted:
     to_disk: bool = False
     urgent: bool = False  # The fetch has the priority of training traffic.
     audience: Container[PeerId] | None = None  # If set, other neighbors are not asked for `content`.
+    pid: int = 0
 
 
 @dataclass(slots=True)
@@ -137,6 +138,7 @@ class ContentOffered:
     conn: ConnId
     content: str
     digests: set[str] = field(repr=False)
+    pid: int = 0
 
 
 @dataclass(slots=True)
@@ -298,6 +300,7 @@ class RankJoined:
 
     conn: ConnId
     join: JoinGroup
+    pid: int = 0
 
 
 @dataclass(slots=True)

@@ -14,9 +14,10 @@ from frogzmq.fabric.core.collectives.group import Group
 from frogzmq.fabric.core.collectives.groups import GroupRegistry
 from frogzmq.fabric.core.collectives.repair import RepairMessage
 from frogzmq.fabric.core.collectives.status import explain, group_snapshot
-from frogzmq.fabric.core.connections.authorization import Authorization, Grantor
+from frogzmq.fabric.core.connections.authorization import JOB_SOURCES, Authorization, Grantor
 from frogzmq.fabric.core.connections.contact import BandwidthEstimate
 from frogzmq.fabric.core.connections.flow_control import FlowControl
+from frogzmq.fabric.core.connections.partners import GroupGrants
 from frogzmq.fabric.core.connections.table import PeerTable
 from frogzmq.fabric.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
 from frogzmq.fabric.core.gossip.hosts import HostTable
@@ -95,6 +96,7 @@ class PeerCore:
             self.id, settings, self.stats, self.peers, self.flow_control, self._add_peer
         )
         self.groups = self._groups.groups
+        self._group_grants = GroupGrants(self.authorization, self.groups)
         self.site_finder = self._groups.site_finder
         self.site_peers = self._groups.site_peers
         self.membership = Membership(me, self.peers, rng, self._dispatch_peer_effects)
@@ -198,6 +200,7 @@ class PeerCore:
         """The time at which the driver must send the next `Tick`, or infinity if the core is idle."""
         deadline = min(
             self._groups.deadline,
+            self._group_grants.deadline,
             self.peers.deadline,
             self.jobs.deadline,
             self.membership.deadline,
@@ -213,6 +216,7 @@ class PeerCore:
                 lambda: self._dispatch_peer_effects(self.peers.handle(events.Tick(), now), now, out),
             ),
             (self._groups, lambda: self._groups.tick(now, out)),
+            (self._group_grants, lambda: self._end_group_grants(now, out)),
             (self.jobs, lambda: self.jobs.tick(now, out)),
             (self.exchange, lambda: self.exchange.tick(now, out)),
             (self.membership, lambda: self.membership.tick(now, out, busy=self.busy)),
@@ -273,11 +277,14 @@ class PeerCore:
 
     # ---------------------------------------------------------- dispatch to groups
     def _on_rank_joined(self, event: events.RankJoined, now: float, out: list[Effect]) -> None:
-        if event.join.authorizes:
-            self.authorization.add_process_group(
-                member.who for member in event.join.members if member.who.peer != self.id
-            )
+        join = event.join
+        if join.authorizes:
+            keys = {member.who.peer: member.who.key for member in join.members if member.who.peer != self.id}
+            self._group_grants.add(event.pid, GroupId(bytes.fromhex(join.gid)), keys, now)
         self._groups.on_rank_joined(event, now, out)
+
+    def _end_group_grants(self, now: float, out: list[Effect]) -> None:
+        self._dispatch_peer_effects(self.peers.dismiss(self._group_grants.expire(now), now), now, out)
 
     def _on_local_event(self, event: Any, now: float, out: list[Effect]) -> None:
         """Dispatch an event from a local rank or the driver to its group."""
@@ -400,8 +407,6 @@ class PeerCore:
     ) -> None:
         """Dispatch a control message from another machine."""
         message = event.message
-        if isinstance(event, events.Received) and self.authorization.is_withdrawn(self.me, event.peer):
-            return  # It came through the loopback port, which checks no keys.
         if isinstance(event, events.Received) and type(message) in self._message_handlers:
             self.peers.on_traffic(event.peer, now)
             if isinstance(message, (collectives.Want, MessageWant)):
@@ -480,7 +485,9 @@ class PeerCore:
         """Apply ``Authorization.replace``, and disconnect the machines that are no longer authorized."""
         out = list[Effect]()
         lost = self.authorization.replace(grantor, keys, revoked)
-        self._dispatch_peer_effects(self.peers.withdraw(lost, now), now, out)
+        disconnect = self.peers.dismiss if grantor.source in JOB_SOURCES else self.peers.withdraw
+        self._dispatch_peer_effects(disconnect(lost, now), now, out)
+        self.membership.authorization_changed(now, out)
         self.jobs.authorization_changed(now, out)
         return self.apply_flow_control(out)
 

@@ -395,19 +395,13 @@ def _build_identity(
     """Build the identity that this peer announces: its name, key, current endpoints and capabilities."""
     hosts = (config.advertise or _reachable_addresses(config.bind))[:MAX_ADDRESSES]
     endpoints = [as_endpoint(host, transport.listener.port) for host in hosts]
-    pub_endpoints = []
-    if transport.listener.pub_port:
-        pub_endpoints = [
-            f"{endpoint.rpartition(':')[0]}:{transport.listener.pub_port}" for endpoint in endpoints
-        ]
-        pub_endpoints.append(tcp_endpoint("127.0.0.1", transport.listener.local_pub_port))
     return Identity(
         peer=PeerId(credentials.peer),
         instance=credentials.instance,
         name=config.name or socket.gethostname(),
         endpoints=endpoints,
-        local_endpoint=tcp_endpoint("127.0.0.1", transport.listener.local_port),
-        pub_endpoints=pub_endpoints,
+        local_endpoint=tcp_endpoint(*transport.local_port()),
+        pub_port=transport.listener.pub_port,
         key=keys.public if config.encryption != "off" else "",
         netns=netns_id(),
         python=platform.python_version(),

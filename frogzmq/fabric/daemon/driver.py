@@ -24,6 +24,7 @@ from frogzmq.base.digests import NO_DIGEST
 from frogzmq.base.types import Descriptor, Digest, GroupId, OpKind, PeerId, Role
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.fabric.core import effects, events
+from frogzmq.fabric.core.connections.partners import may_send
 from frogzmq.fabric.core.peer import PeerCore
 from frogzmq.fabric.daemon.workers import BACKGROUND_PRIORITY, Workers
 from frogzmq.fabric.memory.arena import Arena
@@ -198,9 +199,12 @@ class Driver:
             self._pending.clear()
 
     def _handle(self, event: events.Event) -> None:
-        if isinstance(event, events.Received) and type(event.message) in self.message_handlers:
-            self.message_handlers[type(event.message)](event)
-            return
+        if isinstance(event, events.Received):
+            if not may_send(self.core.authorization, event.peer, event.message):
+                return
+            if type(event.message) in self.message_handlers:
+                self.message_handlers[type(event.message)](event)
+                return
         to_execute = self.core.handle(event, self.clock())
         if self._trace:
             log.debug("%r -> %r", event, to_execute)

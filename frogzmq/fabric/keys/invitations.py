@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from frogzmq.base.files import decode, write_atomic
 from frogzmq.base.platform import files
+from frogzmq.base.platform.shell import quote
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.keys.keys import CHECKSUM_BYTES, TOKEN_PREFIX, KeyPair, checksum_of, derive_key_pair
 
@@ -98,14 +99,12 @@ def read_invitation(path: Path) -> Invitation:
         if files.others_can_write(path):
             raise ConfigError(
                 f"Other users can write the invitation in {path}. Replace it with "
-                f"`frogzmq invite --reusable --output {path}`."
+                f"`frogzmq invite --reusable --output {quote(path)}`."
             )
         with open(path, "rb") as file:
-            text = decode(file.read(_MAX_FILE_BYTES))
+            text = decode(file.read(_MAX_FILE_BYTES), lenient=True)
     except OSError as error:
         raise ConfigError(
             f"Cannot read an invitation from {path}: {error.strerror}. {CREATE_ADVICE}"
         ) from None
-    except ValueError:
-        text = ""
     return parse_invitation(text, str(path))

@@ -107,10 +107,7 @@ def load_or_create(directory: Path) -> KeyPair:
 
 def load(path: Path) -> KeyPair:
     data = read_private(path, "this machine's key", max_bytes=1024)
-    try:
-        lines = [line.strip() for line in decode(data).splitlines()]
-    except ValueError:
-        lines = []
+    lines = [line.strip() for line in decode(data, lenient=True).splitlines()]
     keys = [line for line in lines if line and not line.startswith("# ")]
     if len(keys) != 2 or not all(is_key(key) for key in keys):
         raise ConfigError(

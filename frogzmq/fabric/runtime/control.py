@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import frogzmq
 from frogzmq.base.platform import local_socket, processes
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.types import Closable
 from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
 from frogzmq.fabric.runtime import directories, last_failure
@@ -150,7 +151,7 @@ class ControlConnection(Closable):
             )
             detail = f"The last one {failure}" if failure else advice
             if scoped := directories.running_scoped_peers():
-                options = " or ".join(f"--runtime-dir {directory}" for directory in scoped)
+                options = " or ".join(f"--runtime-dir {quote(directory)}" for directory in scoped)
                 detail += f" To select the temporary peer of a running job, pass {options}."
             raise NoPeerRunning(f"No peer is running in {self.directory}. {detail}") from None
         except OSError as error:

@@ -35,7 +35,7 @@ def is_same_installation(pid: int) -> bool:
 
 def config_file_of(pid: int) -> str:
     """Return the path of the settings file that the peer was started with; empty if it has none."""
-    path = processes.environment_of(pid).get("FROGZMQ_CONFIG", "")
+    path = processes.environment_of(pid).get("FROGZMQ_CONFIG", "").strip()
     arguments = processes.command_line_of(pid)
     for argument, following in zip(arguments, [*arguments[1:], ""], strict=False):
         if argument == "--config":

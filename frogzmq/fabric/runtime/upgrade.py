@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import frogzmq
-from frogzmq.base.platform import files, processes
+from frogzmq.base.platform import files
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import FrogError, from_code
 from frogzmq.fabric.runtime import directories, process
 from frogzmq.fabric.runtime.control import ControlConnection
@@ -104,7 +105,7 @@ def restart_command(peer: ControlConnection, env: Mapping[str, str]) -> str:
     """Return the shell command that restarts the peer."""
     unit = process.systemd_unit_of(peer.pid)
     if unit is not None:
-        return processes.shell_command(unit.restart_command)
+        return shell_command(unit.restart_command)
     return _command_for(peer.directory, env, "peer", "--restart")
 
 
@@ -117,4 +118,4 @@ def _command_for(directory: Path, env: Mapping[str, str], *arguments: str) -> st
     command = ["frogzmq", *arguments]
     if not directories.is_default(directory, env):
         command += ["--runtime-dir", str(directory)]
-    return processes.shell_command(command)
+    return shell_command(command)

@@ -7,7 +7,7 @@ import subprocess
 
 from pydantic import BaseModel
 
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import ConfigError
 
 LOGIN_TIMEOUT_S = 300.0  # the user may have to type a password

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.base.platform.shell import quote
+from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.store import holds, listing
 from frogzmq.fabric.store.disk import BATCH_ROWS, MissingChunks, Store, check_label
@@ -68,7 +70,7 @@ def add_path(
         copy: Store a snapshot. By default the store refers to the files in place.
         name: The name to list it under. Defaults to its path.
         progress: Called with the bytes done and the total.
-        warn: Called for each broken link or special file that is skipped.
+        warn: Called for the credentials, broken links and special files that are left out of a directory.
 
     Raises:
         ConfigError: If a file is unreadable, keeps changing, has an unusable name, or a limit is exceeded.
@@ -78,7 +80,10 @@ def add_path(
     if not os.fspath(path):
         raise ConfigError("The path to add is empty. Use '.' for the working directory.")
     path = os.path.expanduser(path)
-    found = scan(Scope(os.path.realpath(path)), store.private_dirs, warn)
+    found = scan(Scope(os.path.realpath(path), credentials=()), store.private_dirs, warn)
+    if withheld := sorted(found.withheld):
+        remedy = f"To share one, name it: frogzmq store add {quote(withheld[0])}"
+        warn(f"These files look like credentials, and are left out: {list_some(withheld)}. {remedy}")
     commit = partial(store.commit, name=name or os.path.abspath(path), label=label, pin=pin)
     return add_scan(store, found, commit, copy=copy, progress=progress)[0]
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.base.credentials import is_credential
 from frogzmq.base.files import describe_os_error
 from frogzmq.base.platform.files import too_long_path
 from frogzmq.base.text import format_bytes
@@ -44,6 +45,7 @@ class Scope(NamedTuple):
     excludes: Callable[[str, os.DirEntry[str]], bool] | None = None  #: Receives the relative path.
     keeps_links: bool = False  #: Whether links that stay inside ``root`` are set aside instead of followed.
     tolerant: bool = False  #: Whether an unusable name or an unreadable file is skipped instead of refused.
+    credentials: Container[str] | None = None  #: If given, only these absolute paths may be credentials.
 
 
 @dataclass
@@ -57,6 +59,7 @@ class Scan:
     links: dict[str, str] = field(default_factory=dict)  #: The links that were set aside, and their targets.
     followed: list[str] = field(default_factory=list)  #: The other links.
     unusable: dict[str, str] = field(default_factory=dict)  #: What a tolerant scan has skipped, and why.
+    withheld: list[str] = field(default_factory=list)  #: The absolute paths of the other credentials.
 
 
 def unreadable(error: OSError, path: str) -> ConfigError:
@@ -117,31 +120,18 @@ class _Scanner:
         return self._scan
 
     def _visit_named(self, paths: Iterable[str]) -> None:
-        """Record exactly these paths. A link to a directory gets only what was named below its target."""
-        aliases: dict[str, list[str]] = {}  # the links to each directory
+        """Record exactly these paths, and their parents."""
         is_private = cache(lambda path: self._is_private(os.path.realpath(self._prefix + path)))
         for path in paths:
             self._is_usable(path)
-            is_link = os.path.islink(self._prefix + path)
             parent = path.rpartition("/")[0]
             if is_private(parent):
                 self._warn(f"Skipped {self._prefix + path}: {_PRIVATE}.")
                 continue
-            resolved = self._admit(path, (self._prefix + parent,), is_link=is_link)
-            if resolved and is_link:
-                aliases.setdefault(resolved, []).append(path)
+            self._admit(path, (self._prefix + parent,), is_link=os.path.islink(self._prefix + path))
             while path in self._sources and parent and parent not in self._sources:
                 self._record(parent, os.stat(self._prefix + parent))
                 parent = parent.rpartition("/")[0]
-        if not aliases:
-            return
-        for path in list(self._sources):
-            absolute = Path(self._root, path)
-            for directory in absolute.parents:
-                for link in aliases.get(str(directory), ()):
-                    alias = f"{link}/{absolute.relative_to(directory).as_posix()}"
-                    if self._is_usable(alias):
-                        self._record(alias, absolute.stat())
 
     def _walk(self, directory: str, ancestors: tuple[str, ...]) -> None:
         """Record a directory's contents. ``ancestors`` are its resolved path and those that led to it."""
@@ -152,7 +142,9 @@ class _Scanner:
                 try:
                     if child.name.endswith(listing.STAGING_SUFFIX) or (excludes and excludes(path, child)):
                         continue
-                    if child.is_file(follow_symlinks=False):  # a shortcut, because there can be millions
+                    if self._withholds(child, ancestors[-1] + os.sep + child.name):
+                        self._scan.withheld.append(child.path)
+                    elif child.is_file(follow_symlinks=False):  # a shortcut, because there can be millions
                         self._add(path, os.stat(child.path))  # on Windows, `child.stat()` has no inode
                     elif resolved := self._admit(path, ancestors, is_link=child.is_symlink()):
                         self._walk(path, (*ancestors, resolved))
@@ -163,6 +155,12 @@ class _Scanner:
                         raise
                     cause = _TOO_LONG if too_long_path(error) else f"it cannot be read ({error.strerror})"
                     self._scan.unusable[path] = cause
+
+    def _withholds(self, child: os.DirEntry[str], direct_path: str) -> bool:
+        if self._scope.credentials is None or direct_path in self._scope.credentials:
+            return False
+        target = os.path.realpath(child) if child.is_symlink() else direct_path
+        return any(map(is_credential, {child.path, target}))
 
     def _admit(self, path: str, ancestors: tuple[str, ...], *, is_link: bool) -> str | None:
         """Record ``path`` or skip it with a warning. Returns the resolved path of a recorded directory."""

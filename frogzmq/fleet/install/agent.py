@@ -21,6 +21,7 @@ import frogzmq
 from frogzmq.base.compat import StrEnum
 from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files, processes
+from frogzmq.base.platform.shell import quote
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.addresses import tcp_endpoint
 from frogzmq.fabric.client.peer_query import PeerQuery, read_snapshot
@@ -210,7 +211,7 @@ class Agent:
         except FrogError:
             self._notify(
                 "Its worker will not start at boot. To change that, have an administrator run `sudo loginctl "
-                f"enable-linger {getpass.getuser()}` there, and repeat this command."
+                f"enable-linger {quote(getpass.getuser())}` there, and repeat this command."
             )
             return False
         return True

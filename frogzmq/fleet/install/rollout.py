@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.base.platform import signals
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import list_some, printable_lines
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.ssh.destination import Destination
@@ -177,7 +178,7 @@ def continue_bundle(installation: Installation, options: Options, notify: Callab
             with ThreadPoolExecutor(1) as executor:  # a signal interrupts only the main thread
                 ssh.serve(lambda request: executor.submit(agent.call, **request).result())
             return 0
-        machine = Participant(platform.node(), f"python3 {sys.argv[0]}", print_note, agent)
+        machine = Participant(platform.node(), f"python3 {quote(sys.argv[0])}", print_note, agent)
         for_all([machine], Participant.check)
         roll_out([machine], UPGRADE_TIMEOUT_S, now=False)
         notify(summarize([machine]))

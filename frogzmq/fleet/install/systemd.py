@@ -11,7 +11,7 @@ from pathlib import Path
 
 from frogzmq.base.files import write_atomic
 from frogzmq.base.platform.files import current_user
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.fabric.config import xdg_dir
 from frogzmq.fabric.runtime.process import USER_UNIT

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import frogzmq
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import quote, shell_command
 from frogzmq.base.text import list_some
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.client.machines import NamedMachine, find_machine, read_machines
@@ -96,5 +96,5 @@ def _explain_manual_upgrade(machine: Participant, runtime: Path | None, packed: 
     machine.retry = f"send its owner {path}, to run there: python3 {path.name}"
     raise ConfigError(
         "It is off or has another protocol, and was not added over SSH. If it is a worker that you can log "
-        f"in to, run `frogzmq add USER@{machine.name}`."
+        f"in to, run `frogzmq add {quote(f'USER@{machine.name}')}`."
     )

@@ -6,10 +6,10 @@ import os
 import re
 import sysconfig
 from collections.abc import Sequence
-from contextlib import suppress
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 
+from frogzmq.base.files import MAX_SCRIPT_BYTES, read_limited
 from frogzmq.errors import ConfigError
 
 _SHELL_SUFFIXES = frozenset({".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".bat", ".cmd", ".ps1"})
@@ -73,12 +73,12 @@ def _is_script(path: Path) -> bool:
 
 
 def require_python_script(path: Path, name: str) -> None:
-    """Raise ``ConfigError`` if the script, which the user calls ``name``, is a shell script or a notebook."""
+    """Raise ``ConfigError`` if the script, which the user calls ``name``, is not Python, or is too large."""
     suffix = path.suffix.lower()
     is_shell = suffix in _SHELL_SUFFIXES
-    if suffix != ".py" and path.is_file():
-        with suppress(OSError), path.open("rb") as file:
-            is_shell |= _SHELL_SHEBANG.match(file.readline(200)) is not None
+    if path.is_file():
+        start = read_limited(path, "script", MAX_SCRIPT_BYTES)[:200]
+        is_shell |= suffix != ".py" and _SHELL_SHEBANG.match(start) is not None
     if is_shell:
         raise ConfigError(
             f"{name} is a shell script, but `frogzmq run` starts SCRIPT with Python. Name the Python script "

@@ -20,24 +20,18 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import Device
 
 TIMEOUT_S = 120.0  # the first import of torch from a network file system is slow
-# A torch.py in the working directory must not be imported. is_available() is false if the driver is too old.
+_PRELUDE = "import sys; sys.path[:] = filter(None, sys.path)\n"  # ignores a torch.py in the working directory
+# is_available() is false if the driver is too old.
 _COUNT_SCRIPT = """\
-import sys
-sys.path[:] = filter(None, sys.path)
-try:
+import importlib.util
+count = 0
+if importlib.util.find_spec("torch"):
     import torch
-except ModuleNotFoundError as error:
-    if error.name != "torch":
-        raise
-    count = 0
-else:
     count = torch.accelerator.device_count() if torch.accelerator.is_available() else 0
 print(f"\\naccelerators={count}")
 """
 # Reading the properties starts the driver, but creates no context on a device.
 _DESCRIBE_SCRIPT = """\
-import sys
-sys.path[:] = filter(None, sys.path)
 import json, torch
 kind = torch.accelerator.current_accelerator().type
 if kind == "mps":
@@ -129,6 +123,15 @@ def count(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> int:
     return int(ask_torch("count", _COUNT_SCRIPT, env, timeout_s))
 
 
+def count_processes(kind: str, env: Mapping[str, str]) -> int:
+    """Return the number that torchrun takes ``--nproc-per-node KIND`` for."""
+    script = f"import torch.distributed.run as run; count = run.determine_local_world_size({kind!r})"
+    try:
+        return int(ask_torch("count", script + "; print(f'\\naccelerators={count}')", env))
+    except ConfigError as error:
+        raise ConfigError(f"--nproc-per-node {kind}: {error} Give a number instead.") from None
+
+
 def describe(env: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> Inventory:
     """Return the accelerators of a process with the variables ``env``.
 
@@ -150,7 +153,7 @@ def ask_torch(verb: str, script: str, env: Mapping[str, str], timeout_s: float =
     """Run a script, and return what it prints after ``accelerators=``. ``verb`` is for error messages."""
     try:
         done = subprocess.run(
-            [sys.executable, "-c", script],
+            [sys.executable, "-c", _PRELUDE + script],
             env=auxiliary_environment(env),
             stdin=subprocess.DEVNULL,
             capture_output=True,

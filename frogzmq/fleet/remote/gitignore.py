@@ -1,151 +1,153 @@
 """Git's ignore rules, for a walk that descends from a directory and does not enter ignored directories.
 
-pathspec translates the patterns. Its expressions also match everything below a matching directory, so
-``!src`` would include ``src/debug.log`` despite ``*.log``. Git matches a pattern only against the entry
-itself. To get that behavior, both the pattern and the path end with a marker that no name contains.
+Dulwich reads git's settings and translates the patterns. An index selects the few rules that are worth trying
+on a path, so that thousands of rules cost little. Paths and patterns are bytes, as they are in git.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
+from functools import lru_cache, partial
+from io import BytesIO
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from pathspec import GitIgnoreSpec
+from dulwich import config, ignore, wildmatch
 
+from frogzmq.base.files import decode, read_limited
 from frogzmq.errors import ConfigError
 
-_END = "\0"
-_TRAILING_SPACES = re.compile(r"((?:\\.|[^\\])*?) *", re.DOTALL)
-_CHARACTER_CLASSES = {
-    "[:alnum:]": "a-zA-Z0-9",
-    "[:alpha:]": "a-zA-Z",
-    "[:blank:]": " \t",
-    "[:digit:]": "0-9",
-    "[:lower:]": "a-z",
-    "[:space:]": " \t\r\n",
-    "[:upper:]": "A-Z",
-    "[:xdigit:]": "0-9a-fA-F",
-}
+MAX_LINES = 100_000  # of one file
+MAX_LINE_BYTES = 8192
+_FRAGMENT_BYTES = 4
+_WILDCARDS = re.compile(rb"\[.*\]|[*?[\\]")
 
 
 class Rule(NamedTuple):
-    """One line of an ignore file."""
+    """One line of an ignore file. Of the rules that match, the greatest decides."""
 
-    regex: re.Pattern[str]
-    ignores: bool  # False for a negation
-    directories_only: bool
-    start: int | None  # where the part of a path that the pattern sees starts; None for the last component
-    text: str = ""  # as it is written
-    file: Path = Path()
-    line: int = 0
+    rank: int  # of its file
+    line: int
+    text: bytes
+    pattern: bytes  # without a leading "!" and a trailing "/", and in lowercase if case is ignored
+    file: Path
+    start: int  # the length of the prefix of its directory
+
+    def matches(self, path: bytes) -> bool:
+        subject = path[self.start :] if b"/" in self.pattern else path.rpartition(b"/")[2]
+        pattern = self.pattern.removeprefix(b"/")
+        literals = _WILDCARDS.split(pattern)
+        if len(literals) == 1:
+            return subject == pattern
+        if all(literal.strip(b"/") in subject for literal in literals):  # because compiling is slow
+            with suppress(wildmatch.MalformedPattern):  # git skips it too
+                return bool(_compile(pattern).fullmatch(subject))
+        return False
 
 
 class Rules(NamedTuple):
     """The rules that apply in one directory. Paths are POSIX paths relative to the top of the repository."""
 
-    rules: tuple[Rule, ...] = ()  # the first match decides
-    unions: tuple[tuple[re.Pattern[str], int | None], ...] = ()  # quickly rule out paths that match no rule
+    fold: Callable[[bytes], bytes] = bytes  # ``bytes.lower`` if case is ignored
+    files: int = 0
+    by_fragment: Mapping[bytes, list[Rule]] = {}  # each rule, under the rarest text that a path must contain
+    dropped: tuple[Rule, ...] = ()
 
     def with_file(self, path: Path, prefix: str) -> Rules:
         """Add an ignore file, which overrides the earlier ones. ``prefix`` is its directory, as in "src/"."""
-        try:
-            text = path.read_bytes().removeprefix(b"\xef\xbb\xbf").decode("latin-1")
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            return self
-        except OSError as error:  # without its rules, secrets could be shipped
-            raise ConfigError(f"Cannot read {path}: {error.strerror}.") from None
-        added = [
-            rule._replace(
-                text=line.encode("latin-1").decode(errors="replace").strip(), file=path, line=number
-            )
-            for number, line in enumerate(text.split("\n"), 1)
-            if (rule := _parse(line.removesuffix("\r"), prefix))
-        ]
-        unions = [
-            (_union(rule.regex for rule in added if rule.start == start), start)
-            for start in {rule.start for rule in added}
-        ]
-        return Rules((*reversed(added), *self.rules), (*unions, *self.unions))
+        required, start = [], len(os.fsencode(prefix))
+        for number, line in enumerate(_read(path), 1):
+            text = line.removesuffix(b"\n").removesuffix(b"\r").replace(b"\\ ", b"[ ]").rstrip(b" ")
+            if text and not text.startswith(b"#"):
+                text = re.sub(rb"\*{3,}", b"**", text)
+                pattern = self.fold(text).removeprefix(b"!").removesuffix(b"/").replace(b"\\/", b"/")
+                literals = _WILDCARDS.split(b"/%b/" % pattern.removeprefix(b"/"))
+                fragments = [*chain.from_iterable(map(_fragments, literals))]
+                required.append((Rule(self.files, number, text, pattern, path, start), fragments))
+        counts = Counter(chain.from_iterable(fragments for _, fragments in required))
+        added = defaultdict(list)
+        for rule, fragments in required:
+            added[min(fragments, key=counts.__getitem__, default=b"")].append(rule)
+        merged = {key: [*self.by_fragment.get(key, ()), *rules] for key, rules in added.items()}
+        return self._replace(files=self.files + 1, by_fragment={**self.by_fragment, **merged})
 
     def inside(self, directory: Path, prefix: str, names: Container[str]) -> Rules:
         """Return the rules for the entries ``names`` of a directory. A submodule has only its own rules."""
         rules = _repository_rules(directory, prefix) if ".git" in names else self
         return rules.with_file(directory / ".gitignore", prefix) if ".gitignore" in names else rules
 
-    def ignores(self, path: str, is_directory: bool) -> bool:
-        rule = next(self.matching(path, is_directory), None)
-        return rule is not None and rule.ignores
-
-    def matching(self, path: str, is_directory: bool) -> Iterator[Rule]:
-        path = _as_bytes(path) + _END
-        name = path.rpartition("/")[2]
-        if not any(regex.match(name if start is None else path[start:]) for regex, start in self.unions):
-            return
-        for rule in self.rules:
-            subject = name if rule.start is None else path[rule.start :]
-            if (is_directory or not rule.directories_only) and rule.regex.match(subject):
-                yield rule
-
-
-def _repository_rules(top: Path, prefix: str = "") -> Rules:
-    """Return the rules in ``.git/info/exclude`` of the repository, submodule or worktree at ``top``."""
-    git_dir = top / ".git"
-    with suppress(OSError):  # in a submodule or worktree, .git is a file that names the directory
-        git_dir = top / os.fsdecode(git_dir.read_bytes()).removeprefix("gitdir:").strip()
-        git_dir /= os.fsdecode((git_dir / "commondir").read_bytes()).strip()
-    return Rules().with_file(git_dir / "info" / "exclude", prefix)
+    def ignoring(self, path: str, is_directory: bool) -> Rule | None:
+        """Return the rule by which a path is ignored, or None if it is not."""
+        subject = self.fold(os.fsencode(path))
+        keys = self.by_fragment.keys() & {b"", *_fragments(b"/%b/" % subject)}
+        for rule in sorted(chain.from_iterable(self.by_fragment[key] for key in keys), reverse=True):
+            applies = is_directory or not rule.text.endswith(b"/")
+            if applies and rule.matches(subject) and rule not in self.dropped:
+                return None if rule.text.startswith(b"!") else rule
+        return None
 
 
 def inherited_rules(directory: Path) -> tuple[Rules, str]:
-    """Return the rules that ``directory`` inherits from its repository, and its prefix in that repository.
+    """Return the rules that ``directory`` inherits, and its prefix in its repository.
 
     If the directory itself is ignored, the rules that ignore it are dropped, because the user chose it.
     """
-    top = next((path for path in (directory, *directory.parents) if os.path.lexists(path / ".git")), None)
-    if top is None:
-        return Rules(), ""
-    rules, prefix = _repository_rules(top), ""
+    tops = (path for path in (directory, *directory.parents) if os.path.lexists(path / ".git"))
+    top = next(tops, directory)
+    rules, prefix = _repository_rules(top, ""), ""
     for name in directory.relative_to(top).parts:
         rules = rules.with_file(top / prefix / ".gitignore", prefix)
-        if rules.ignores(prefix + name, True):
-            dropped = set(rules.matching(prefix + name, True))
-            rules = rules._replace(rules=tuple(rule for rule in rules.rules if rule not in dropped))
+        while rule := rules.ignoring(prefix + name, True):
+            rules = rules._replace(dropped=(*rules.dropped, rule))
         prefix += f"{name}/"
     return rules, prefix
 
 
-def _union(regexes: Iterable[re.Pattern[str]]) -> re.Pattern[str]:
-    """Combine expressions into one. Their groups lose their names, which would clash."""
-    return re.compile("|".join(re.sub(r"\(\?P<\w+>", "(?:", regex.pattern) for regex in regexes), re.DOTALL)
+def _repository_rules(top: Path, prefix: str) -> Rules:
+    """Return the global rules, and the own ones of a repository, submodule or worktree at ``top``."""
+    pointer = os.fsdecode(_read(top / ".git").read())  # a submodule or worktree has a file there
+    git_dir = top / (pointer.removeprefix("gitdir:").strip() or ".git")
+    common = git_dir / os.fsdecode(_read(git_dir / "commondir").read()).strip()
 
+    def is_in(pattern: str) -> bool:  # for includeIf
+        pattern = re.sub("/$", "/**", os.path.expanduser(pattern).replace(os.sep, "/"))
+        return config.match_glob_pattern(git_dir.as_posix(), f"**{pattern}")
 
-def _as_bytes(path: str) -> str:
-    """Return one character per byte of a path, because git's wildcards match bytes."""
-    return path if path.isascii() else os.fsencode(path).decode("latin-1")
-
-
-def _parse(line: str, prefix: str) -> Rule | None:
-    """Return None for a comment, a blank line or an invalid pattern. Git skips those too."""
-    match = _TRAILING_SPACES.fullmatch(line)
-    if match is None or line.startswith("#"):
-        return None
-    negated, directories_only = line.startswith("!"), match[1].endswith("/")
-    pattern = match[1].removeprefix("!").removesuffix("/")
-    if not pattern or not _TRAILING_SPACES.fullmatch(pattern):  # the latter ends with a lone backslash
-        return None
-    pattern = re.sub(r"\\(.)", lambda escape: "/" if escape[1] == "/" else escape[0], pattern)
-    start = len(_as_bytes(prefix)) if "/" in pattern else None
-    if pattern.endswith("/**"):
-        pattern += "/*"
-    for name, characters in _CHARACTER_CLASSES.items():
-        pattern = pattern.replace(name, characters)
+    read = partial(config.ConfigFile.from_path, file_opener=_read, condition_matchers={"gitdir:": is_in})
     try:
-        (compiled,) = GitIgnoreSpec.from_lines([f"/{pattern.removeprefix('/')}{_END}"]).patterns
-    except (ValueError, re.error):
-        return None
-    regex = getattr(compiled, "regex", None)
-    return None if regex is None else Rule(regex, not negated, directories_only, start)
+        paths = [common / "config", *(file.path for file in config.StackedConfig.default_backends())]
+        settings = config.StackedConfig([read(os.fsdecode(path)) for path in paths if path])
+        global_file = top / os.path.expanduser(ignore.default_user_ignore_filter_path(settings))
+    except (OSError, ValueError) as error:  # without the global rules, secrets could be shipped
+        raise ConfigError(f"Cannot read git's settings: {error}. Check `git config --list`.") from None
+    rules = Rules()
+    with suppress(KeyError):
+        if settings.get("core", "ignoreCase").lower() in (b"true", b"yes", b"on", b"1"):
+            rules = Rules(bytes.lower)
+    return rules.with_file(global_file, prefix).with_file(common / "info" / "exclude", prefix)
+
+
+def _read(path: str | os.PathLike[str]) -> BytesIO:
+    """Return one of git's files in the encoding of file names. A missing file is empty."""
+    data = read_limited(Path(path), "settings of git") if os.path.isfile(path) else b""
+    data = decode(data, lenient=True).encode(errors="surrogateescape")
+    if data.count(b"\n") > MAX_LINES or max(map(len, data.split(b"\n"))) > MAX_LINE_BYTES:
+        raise ConfigError(
+            f"{path} exceeds the limit of {MAX_LINES:,} lines, or of {MAX_LINE_BYTES:,} bytes in a line. "
+            "Ignore whole directories instead of their files."
+        )
+    return BytesIO(data)
+
+
+def _fragments(text: bytes) -> list[bytes]:
+    return [text[start : start + _FRAGMENT_BYTES] for start in range(len(text) - _FRAGMENT_BYTES + 1)]
+
+
+@lru_cache(MAX_LINES)
+def _compile(pattern: bytes) -> re.Pattern[bytes]:
+    return re.compile(wildmatch.translate(pattern), re.DOTALL)

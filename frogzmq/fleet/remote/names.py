@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterable
 
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import list_some
 
 MAX_NAMED = 5  # in one message
@@ -23,11 +22,6 @@ def join_names(names: Iterable[str]) -> str:
 def is_chunk(path: str) -> bool:
     """Return whether ``path`` is one of the many files in which a Team's checkpoint keeps its tensors."""
     return _CHUNK.fullmatch(path) is not None
-
-
-def quote(word: str | os.PathLike[str]) -> str:
-    """Quote one argument of a command."""
-    return shell_command([word])
 
 
 def job_names(rendezvous_name: str) -> set[str]:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 import posixpath
-from bisect import bisect_left
-from collections.abc import Container, Mapping, Sequence
-from itertools import islice
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.base.credentials import is_credential
 from frogzmq.base.files import describe_os_error
 from frogzmq.base.platform.files import home_dir
+from frogzmq.base.platform.shell import quote
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fabric.keys.keys import KEY_FILE
@@ -19,11 +20,8 @@ from frogzmq.fabric.runtime.directories import default_state_dirs
 from frogzmq.fabric.store.listing import MAX_ENTRIES, STAGING_SUFFIX, path_problem
 from frogzmq.fabric.store.scanning import inner_target
 from frogzmq.fleet.remote.gitignore import Rules, inherited_rules
-from frogzmq.fleet.remote.names import quote
 
 OTHER_VERSIONS = ".frogzmq-other-versions"  #: In an output directory, or in the working directory.
-_NEVER_SHIPPED = frozenset({".git", ".env", "__pycache__"})
-_ENVIRONMENT_MARKERS = frozenset({"pyvenv.cfg", "conda-meta"})
 
 
 class Selection(NamedTuple):
@@ -31,33 +29,37 @@ class Selection(NamedTuple):
 
     files: list[str]
     directories: list[str]
-    links: dict[str, str]  # relative symlinks that are shipped as links, and their targets
-    skipped_links: dict[str, Path]  # symlinks whose targets are not shipped, and those targets
+    links: dict[str, str]  # symlinks that are shipped as links, and their relative targets
+    skipped_links: list[str]  # symlinks whose targets are not shipped
     ignored: list[str]  # the outermost paths that an ignore rule matches
+    credentials: list[str]  # that are left out
 
 
 def select_files(root: Path, exclude: Sequence[Path] = ()) -> list[str]:
-    """Return the files that ``select`` ships, also under the names of the symlinks that lead to them."""
-    return select(root, exclude, keeps_links=False).files
+    """Return the files of a worker's copy of a directory, also under the names of symlinks to them."""
+    selection = select(root, exclude, inherits=False)
+    files = set(selection.files)
+    for link in selection.links:
+        target = Path(os.path.relpath((root / link).resolve(), root.resolve())).as_posix()
+        below = [target] if target in files else [path for path in files if path.startswith(f"{target}/")]
+        if not link.startswith(f"{target}/"):
+            files |= {link + path.removeprefix(target) for path in below}
+        _check_count(root, len(files))
+    return sorted(files)
 
 
 def select(
-    root: Path,
-    exclude: Sequence[Path] = (),
-    env: Mapping[str, str] | None = None,
-    *,
-    keeps_links: bool = True,
+    root: Path, exclude: Sequence[Path] = (), env: Mapping[str, str] | None = None, *, inherits: bool = True
 ) -> Selection:
-    """Select the files in ``root`` that git would not ignore.
+    """Select the files in the working directory ``root`` that git would not ignore.
 
-    ``.git``, ``.env``, ``.env.*``, ``__pycache__``, virtual environments and frogzmq's state directories are
-    never selected. A symlink is selected only if its target is, so it cannot expose any other file.
+    ``.git``, credentials, ``__pycache__``, virtual environments and frogzmq's state directories are never
+    selected. A symlink is selected only if its target is, so it cannot expose any other file.
 
     Args:
-        root: The working directory.
         exclude: Files and directories that are shipped separately, absolute or relative to ``root``.
         env: Locates the home directory. The default is this process's environment.
-        keeps_links: Whether relative symlinks remain links. Other symlinks become copies.
+        inherits: Whether the ignore rules of this user and of an enclosing repository apply.
 
     Raises:
         ConfigError: If ``root`` is not a project's directory, or a directory in it cannot be read.
@@ -67,28 +69,25 @@ def select(
     state_roots = [path.parent for path in default_state_dirs(env)]
     excluded = {path for item in (*exclude, *state_roots) for path in _relative_forms(root, root / item)}
     try:
-        files, directories, links, ignored = _walk(root, excluded)
+        files, directories, _, links, ignored, credentials = _walk(root, excluded, inherits)
         shipped = {".", *files, *directories}
         trees = [(root / item).relative_to(root) for item in exclude if (root / item).is_relative_to(root)]
-        kept = _inner_links(root, links, shipped, trees) if keeps_links else {}
+        kept = _inner_links(root, links, shipped, trees)
     except OSError as error:
         raise ConfigError(
             f"Cannot read {error.filename}: {describe_os_error(error, root)}. If it is not needed, add it to "
             ".gitignore."
         ) from None
-    files, skipped = _add_links(root, files, links, kept)
-    return Selection(files, sorted(directories), kept, skipped, sorted(ignored))
+    skipped = sorted(set(links) - kept.keys())
+    return Selection(sorted(files), sorted(directories), kept, skipped, sorted(ignored), sorted(credentials))
 
 
 def _check_root(root: Path, env: Mapping[str, str]) -> None:
     home = home_dir(env)
-    home_path = Path(home).resolve() if home else None
-    if not root.is_dir():
-        raise ConfigError(f"The working directory {root} does not exist.")
     if root == root.parent:
         problem = "is the root of the file system"
-    elif home_path is not None and home_path.is_relative_to(root):
-        problem = f"{'is' if home_path == root else 'contains'} your home directory"
+    elif home and Path(home).resolve().is_relative_to(root):
+        problem = f"{'is' if Path(home).resolve() == root else 'contains'} your home directory"
     elif is_environment(root):
         problem = "is a virtual environment"
     elif os.path.lexists(root / KEY_FILE):
@@ -108,12 +107,11 @@ def _relative_forms(root: Path, path: Path) -> list[str]:
 
 
 def is_environment(directory: Path) -> bool:
-    return any(os.path.lexists(directory / name) for name in _ENVIRONMENT_MARKERS)
+    return any(os.path.lexists(directory / name) for name in ("pyvenv.cfg", "conda-meta"))
 
 
 def is_never_shipped(name: str) -> bool:
-    name = name.casefold()
-    return name in _NEVER_SHIPPED or name.startswith(".env.")
+    return name.casefold() in (".git", "__pycache__") or is_own_directory(name)
 
 
 def is_own_directory(name: str) -> bool:
@@ -122,8 +120,8 @@ def is_own_directory(name: str) -> bool:
 
 
 def is_left_out(entry: os.DirEntry[str]) -> bool:
-    """Return whether an entry of a shared directory or the output directory is never shipped."""
-    if is_own_directory(entry.name) or is_never_shipped(entry.name):
+    """Return whether an entry is never shipped, not even as part of a shared or output directory."""
+    if is_never_shipped(entry.name):
         return True
     if not (os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()):
         return False
@@ -132,35 +130,30 @@ def is_left_out(entry: os.DirEntry[str]) -> bool:
     return is_environment(directory) or os.path.lexists(state / KEY_FILE)
 
 
-def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[str], list[str]]:
-    """Return the regular files, the directories and the symlinks that are not ignored, and what is."""
-    ignored: list[str] = []
-    files: list[str] = []
-    directories: list[str] = []
-    links: list[str] = []
+def _walk(root: Path, excluded: set[str], inherits: bool) -> Selection:
+    """Return an unsorted selection in which all symlinks are skipped."""
+    files, directories, _, links, ignored, credentials = found = Selection([], [], {}, [], [], [])
     secrets: set[str] = set()  # the targets of symlinks such as .env
-    inherited, root_prefix = inherited_rules(root)
+    inherited, root_prefix = inherited_rules(root) if inherits else (Rules(), "")
     pending: list[tuple[str, Rules]] = [("", inherited)]
     while pending:
         prefix, rules = pending.pop()
-        directory = root / prefix
-        with os.scandir(directory) as scan:
+        with os.scandir(root / prefix) as scan:
             entries = {entry.name: entry for entry in islice(scan, MAX_ENTRIES + 1)}
-        is_state = KEY_FILE.parts[0] in entries and os.path.lexists(directory / KEY_FILE)
-        if is_state or _ENVIRONMENT_MARKERS & entries.keys():
-            continue
         _check_count(root, max(len(entries), len(files) + len(directories) + len(links)))
         if path_problem(prefix[:-1]) is None:
             directories.append(prefix[:-1])
-        rules = rules.inside(directory, root_prefix + prefix, entries)
+        rules = rules.inside(root / prefix, root_prefix + prefix, entries)
         for name, entry in entries.items():
             path, is_directory = prefix + name, entry.is_dir(follow_symlinks=False)
-            if is_never_shipped(name):
-                if entry.is_symlink():
-                    secrets.update(_relative_forms(root, root / path))
-            elif path in excluded or is_own_directory(name):
+            is_secret = is_credential(entry.path)
+            if is_secret and entry.is_symlink():
+                secrets.update(_relative_forms(root, root / path))
+            if path in excluded or is_left_out(entry):
                 continue
-            elif rules.ignores(root_prefix + path, is_directory):
+            if is_secret:
+                credentials.append(path)
+            elif rules.ignoring(root_prefix + path, is_directory):
                 if len(ignored) < MAX_ENTRIES:
                     ignored.append(path)
             elif entry.is_symlink():
@@ -169,7 +162,8 @@ def _walk(root: Path, excluded: set[str]) -> tuple[list[str], list[str], list[st
                 pending.append((f"{path}/", rules))
             elif entry.is_file():  # not a socket, pipe or device
                 files.append(path)
-    return [path for path in files if path not in secrets], directories, links, ignored
+    credentials += secrets.intersection(files)
+    return found._replace(files=[path for path in files if path not in secrets])
 
 
 def _check_count(root: Path, count: int) -> None:
@@ -196,59 +190,29 @@ def _inner_links(root: Path, links: list[str], shipped: set[str], trees: list[Pa
     return kept
 
 
-def _add_links(
-    root: Path, files: list[str], links: list[str], kept: Container[str]
-) -> tuple[list[str], dict[str, Path]]:
-    """Add the selected files that the other symlinks lead to, under their names. Return the skipped ones too.
-
-    A symlink to a directory is not listed itself, because the store would add everything in that directory.
-    """
-    targets = {link: Path(os.path.realpath(root / link)) for link in sorted(links)}
-    inside = {k: v.relative_to(root).as_posix() for k, v in targets.items() if v.is_relative_to(root)}
-    regular = set(files)
-    direct = sorted([*files, *(link for link, target in inside.items() if target in regular)])
-    selected, skipped = [path for path in direct if path not in kept], {}
-    for link, target in targets.items():
-        if link in kept or inside.get(link) in regular:
-            continue
-        below = []
-        if link in inside and not (root / link).is_relative_to(target):
-            start, end = (bisect_left(direct, inside[link] + bound) for bound in "/0")  # "0" follows "/"
-            below = direct[start:end]
-        selected += [link + path[len(inside[link]) :] for path in below]
-        _check_count(root, len(selected))
-        if not below:
-            skipped[link] = target
-    return sorted(selected), skipped
-
-
 def explain_exclusion(root: Path, path: str, to_share: str = "") -> str:
     """Return why ``select`` leaves out the existing ``path`` and how to ship it, or "" if it does not.
 
     The advice is to share ``to_share``, or else the outermost directory that was left out.
     """
     rules, root_prefix = inherited_rules(root)
-    prefix = ""
-    for name in path.split("/"):
+    for current in accumulate(path.split("/"), posixpath.join):
+        name = posixpath.basename(current)
+        prefix = current.removesuffix(name)
         present = [marker for marker in (".git", ".gitignore") if os.path.lexists(root / prefix / marker)]
         rules = rules.inside(root / prefix, root_prefix + prefix, present)
-        current = prefix + name
         is_link = (root / current).is_symlink()
-        rule = next(rules.matching(root_prefix + current, (root / current).is_dir() and not is_link), None)
         if is_never_shipped(name) or is_environment(root / current):
-            return (
-                f"{path} was not shipped, because .git, .env files and virtual environments never are. Pass "
-                "variables with --env NAME."
-            )
-        if rule is not None and rule.ignores:
-            file = os.path.relpath(rule.file, root)
-            reason = f"of the rule `{rule.text}` in {file}, line {rule.line}"
+            return f"{path} was not shipped, because .git, caches and virtual environments never are."
+        if is_credential(os.fspath(root / current)):
+            reason, to_share = "it looks like a credential", current
+        elif rule := rules.ignoring(root_prefix + current, (root / current).is_dir() and not is_link):
+            text, file = rule.text.decode(errors="replace"), os.path.relpath(rule.file, root)
+            reason = f"of the rule `{text}` in {file}, line {rule.line}"
         elif is_link and not (root / current).resolve().is_relative_to(root):
             reason = f"{current} is a link that leads out of the working directory"
         else:
-            prefix = f"{current}/"
             continue
-        return (
-            f"{path} was not shipped, because {reason}. To ship it, add --share {quote(to_share or current)}."
-        )
+        option = f"--share {quote(to_share or current)}"
+        return f"{path} was not shipped, because {reason}. To ship it, add {option}."
     return ""

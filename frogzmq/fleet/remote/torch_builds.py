@@ -10,7 +10,7 @@ from typing import NamedTuple
 from packaging.version import Version
 
 from frogzmq.base.platform.gpus import Capability, GpuDriver
-from frogzmq.base.platform.processes import shell_command
+from frogzmq.base.platform.shell import shell_command
 
 
 class Build(NamedTuple):

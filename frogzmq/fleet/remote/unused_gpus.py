@@ -1,4 +1,4 @@
-"""Explains why torch cannot use the GPUs that NVIDIA's driver lists, without running anything on them."""
+"""Explains why torch cannot use the GPUs that NVIDIA's driver lists, and hides those that cannot start."""
 
 from __future__ import annotations
 
@@ -7,19 +7,21 @@ import re
 import sys
 from collections.abc import Mapping
 from concurrent.futures import wait
+from contextlib import suppress
 
 from frogzmq.base.findings import Finding
-from frogzmq.base.platform.gpus import Capability, GpuDriver, read_driver
+from frogzmq.base.platform.gpus import CUDA_LIBRARY, Capability, GpuDriver, read_driver
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import mutable_environment
+from frogzmq.fleet.local.output import print_status
 from frogzmq.fleet.remote import accelerators
 from frogzmq.fleet.remote.concurrency import in_background
 from frogzmq.fleet.remote.names import join_names
 from frogzmq.fleet.remote.torch_builds import installation_advice
 
 DRIVER_TIMEOUT_S = 30.0
+_MASK = "CUDA_VISIBLE_DEVICES"
 _SCRIPT = """\
-import sys
-sys.path[:] = filter(None, sys.path)
 import json, torch
 failure, architectures, capabilities = None, [], []
 try:
@@ -34,6 +36,29 @@ except Exception as error:
 answer = [torch.__version__, torch.version.cuda, failure, architectures, capabilities]
 print("\\naccelerators=" + json.dumps(answer))
 """
+# Exits if the driver is new enough for torch's build and starts, because importing torch takes seconds.
+_SHORTCUT = f"""\
+import contextlib, ctypes, importlib.util, os, runpy
+with contextlib.suppress(Exception):
+    build = runpy.run_path(os.path.dirname(importlib.util.find_spec("torch").origin) + "/version.py")
+    driver, version = ctypes.CDLL({CUDA_LIBRARY!r}), ctypes.c_int()
+    driver.cuDriverGetVersion(ctypes.pointer(version))
+    if int(build["cuda"].partition(".")[0]) <= version.value // 1000 and driver.cuInit(0) == 0:
+        raise SystemExit
+"""
+
+
+def hide_unusable_gpus() -> None:
+    """Hide the GPUs from a launcher's ranks if torch cannot start them. Frameworks would still choose one."""
+    env = mutable_environment()
+    first = env.get(_MASK, "0").partition(",")[0]  # all GPUs would take longer to start
+    with suppress(Exception):  # without an answer from torch, they stay visible
+        if first not in ("", "-1") and (driver := in_background(read_driver).result(DRIVER_TIMEOUT_S)).gpus:
+            answer = accelerators.ask_torch("use", _SHORTCUT + _SCRIPT, {**env, _MASK: first})
+            torch, cuda, failure, _, _ = json.loads(answer)
+            if cuda and failure is not None:
+                env[_MASK] = ""
+                print_status(f"Hiding the GPUs. {_explain_failure(driver, torch, cuda, failure).text}")
 
 
 def explain_unused_gpus(env: Mapping[str, str]) -> Finding | None:
@@ -50,20 +75,20 @@ def explain_unused_gpus(env: Mapping[str, str]) -> Finding | None:
         return Finding("note", text)
     if not driver.gpus:
         return None
-    selection = env.get("CUDA_VISIBLE_DEVICES", "0")
+    selection = env.get(_MASK, "0")
     first = selection.partition(",")[0].strip()
     if not first.startswith(("GPU-", "MIG-")) and first not in map(str, range(len(driver.gpus))):
         return _on_the_cpu(driver, f"CUDA_VISIBLE_DEVICES={selection!r} selects no GPU.")
-    return _examine_torch(driver, env)
-
-
-def _examine_torch(driver: GpuDriver, env: Mapping[str, str]) -> Finding | None:
     try:
         torch, cuda, failure, architectures, visible = json.loads(accelerators.ask_torch("use", _SCRIPT, env))
     except ConfigError as error:
         return _on_the_cpu(driver, str(error), f"Check that {sys.executable} can import torch.")
     if failure is None:
         return _check_kernels(driver, torch, architectures, list(map(tuple, visible)))
+    return _explain_failure(driver, torch, cuda, failure)
+
+
+def _explain_failure(driver: GpuDriver, torch: str, cuda: str | None, failure: str) -> Finding:
     # Only a working torch shows which GPUs are visible, so this advice is for the newest one.
     advice = installation_advice(driver, [max(gpu.capability for gpu in driver.gpus)], torch)
     if not cuda:

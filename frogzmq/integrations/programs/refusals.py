@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
+from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import ConfigError, Mismatch
 
 EXIT_REFUSED = 2
@@ -33,7 +33,7 @@ def refuse_torchrun(module: Any) -> None:
 
     def launch_agent(config: Any, entrypoint: Any, args: Sequence[Any], *_: Any, **__: Any) -> NoReturn:
         words = [str(word) for word in args if word != "-u"]
-        inner = "a script that calls the launched function" if callable(entrypoint) else shlex.join(words)
+        inner = "a script that calls the launched function" if callable(entrypoint) else shell_command(words)
         refuse(
             "The program starts torchrun, whose ranks would be a separate job. If it does so because it sees "
             "several GPUs, add --nproc-per-node N to `frogzmq run --team`, which shows each process one GPU. "

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from frogzmq.base.files import check_parent_dir, expand_path
+from frogzmq.base.platform.shell import quote_operand
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fleet.commands import console, new_app
@@ -252,7 +253,7 @@ def _execute(record: Record, path: Path, timeout_s: float) -> None:
         remaining = len(record.pending_runs())
         _log(f"Interrupted. {path} contains {done} of {done + remaining} runs. Repeat the command to resume.")
         raise
-    _log(f"All runs are saved in {path}. Generate a report with `frogzmq campaign report {path}`.")
+    _log(f"All runs are saved in {path}. For a report: `frogzmq campaign report {quote_operand(str(path))}`")
 
 
 def _log(text: str) -> None:

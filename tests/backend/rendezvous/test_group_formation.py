@@ -422,9 +422,8 @@ def crash_after_job_rendezvous(rank: int, size: int, url: str) -> tuple[str, str
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 0, 1]], ids=str)
-def test_crash_before_any_claim_is_detected_through_the_job(pool: Pool, placement: list[int]) -> None:
-    pool.run(create_local_groups, [0, 1, 0])  # Connects the two machines.
+def test_crash_before_any_claim_is_detected_through_the_job(paired_pool: Pool, placement: list[int]) -> None:
     url = f"frogzmq://forming{len(set(placement))}?size=3"
-    for kind, text in pool.run(crash_after_job_rendezvous, placement, url, init=False)[:2]:
+    for kind, text in paired_pool.run(crash_after_job_rendezvous, placement, url, init=False)[:2]:
         assert kind == "RankLost", text
         assert "exited unexpectedly" in text

@@ -19,10 +19,6 @@ from frogzmq.errors import DeadlineExceeded, DuplicateIdentity
 pytestmark = pytest.mark.torch
 
 
-def connect_machines(rank: int, size: int) -> None:
-    """Do nothing. Running this as a job connects the machines to each other."""
-
-
 def init_twice(rank: int, size: int, url: str) -> list[int]:
     """Initialize twice, as a notebook would. The second world must not see any state of the first."""
     ranks = []
@@ -39,10 +35,9 @@ def init_twice(rank: int, size: int, url: str) -> list[int]:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("placement", [[0, 0], [1, 0, 1]])
-def test_each_process_is_assigned_a_distinct_rank(pool: Pool, placement: list[int]) -> None:
-    pool.run(connect_machines, placement)
+def test_each_process_is_assigned_a_distinct_rank(paired_pool: Pool, placement: list[int]) -> None:
     size = len(placement)
-    results = pool.run(init_twice, placement, f"frogzmq://meet{size}?size={size}", init=False)
+    results = paired_pool.run(init_twice, placement, f"frogzmq://meet{size}?size={size}", init=False)
     for ranks in zip(*results, strict=True):
         assert sorted(ranks) == list(range(size))
     ranks_on_machine_0 = {ranks[0] for ranks, machine in zip(results, placement, strict=True) if machine == 0}
@@ -68,9 +63,8 @@ def claim_duplicate_rank(rank: int, size: int, url: str) -> str:
 
 
 @pytest.mark.integration
-def test_duplicate_claim_is_refused(pool: Pool) -> None:
-    pool.run(connect_machines, [0, 1, 0, 1])
-    refusals = pool.run(claim_duplicate_rank, [0, 1, 0, 1], "frogzmq://twice", init=False)
+def test_duplicate_claim_is_refused(paired_pool: Pool) -> None:
+    refusals = paired_pool.run(claim_duplicate_rank, [0, 1, 0, 1], "frogzmq://twice", init=False)
     assert sorted("belongs to process" in text for text in refusals) == [False, False, True, True], refusals
 
 

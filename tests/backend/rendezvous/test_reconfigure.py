@@ -225,9 +225,7 @@ def next_round() -> int:
 
 
 def rounds(me: int, size: int, directory: Path) -> list[int]:
-    assert (
-        num_nodes_waiting() == 0
-    )  # The pool's default group only connects the machines, and is not part of a job.
+    assert num_nodes_waiting() == 0  # The pool's default group is not part of a job.
     sizes = []
     if me < 2:
         sizes.append(next_round())
@@ -245,8 +243,10 @@ def rounds(me: int, size: int, directory: Path) -> list[int]:
     return sizes
 
 
-def test_each_round_includes_the_survivors_and_the_waiting_processes(pool: Pool, tmp_path: Path) -> None:
-    assert pool.run(rounds, [0, 1, 1], tmp_path) == [[2, 3], [2, 3, 2], [3, 2]]
+def test_each_round_includes_the_survivors_and_the_waiting_processes(
+    paired_pool: Pool, tmp_path: Path
+) -> None:
+    assert paired_pool.run(rounds, [0, 1, 1], tmp_path) == [[2, 3], [2, 3, 2], [3, 2]]
 
 
 def under_a_launcher(me: int, size: int) -> None:

@@ -15,7 +15,7 @@ import pytest
 from support.running.waiting import wait_until
 
 from frogzmq.base import platform
-from frogzmq.base.platform import processes
+from frogzmq.base.platform import processes, shell
 
 WAITING = "import os; print(os.getpid(), flush=True); input()"
 IGNORING_SIGTERM = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {WAITING}"
@@ -131,4 +131,4 @@ def test_own_usage_and_limits() -> None:
     ],
 )
 def test_words_are_quoted_for_the_shells_of_windows(word: str, quoted: str) -> None:
-    assert processes._quote_for_windows(word) == quoted
+    assert shell._quote_for_windows(word) == quoted

@@ -17,7 +17,7 @@ def pair(tmp_path):
     with Fleet(tmp_path) as fleet:
         first = fleet.start(name="a")
         with RemoteCalls(first.runtime_dir) as a:
-            second = fleet.start(name="b", config=f'peers = ["{a.me.local_endpoint}"]')
+            second = fleet.start(name="b", paired_with=first)
             first.wait_for(lambda snapshot: any(row["state"] == "up" for row in snapshot["peers"]))
             with RemoteCalls(second.runtime_dir) as b:
                 yield a, b, second

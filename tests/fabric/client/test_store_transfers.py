@@ -47,9 +47,8 @@ def start(tmp_path):
         machines = []
 
         def start_machine(config=""):
-            if machines:
-                config += f'\npeers = ["{machines[0].process.peek()["me"]["local_endpoint"]}"]'
-            process = fleet.start(name=f"m{len(machines)}", config=config)
+            first = machines[0].process if machines else None
+            process = fleet.start(name=f"m{len(machines)}", config=config, paired_with=first)
             if machines:
                 process.wait_for(lambda snapshot: any(row["state"] == "up" for row in snapshot["peers"]))
             client = stack.enter_context(StoreClient(process.runtime_dir))

@@ -31,6 +31,9 @@ class Pair:
     def name_of(self, peer):
         return peer[0]
 
+    def may_call(self, peer, service):
+        return True
+
     def other_protocol(self, peer):
         return None
 

@@ -184,7 +184,7 @@ import sys, time, zmq
 from frogzmq.fabric.wire import frames
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.connections import Hello
-address, port, local_port, pub, server_key = sys.argv[1:]
+address, port, pub, server_key = sys.argv[1:]
 identity = Identity(peer="00000000000000aa", instance="1-x", name="unknown", endpoints=[])
 context = zmq.Context()
 def connect(kind, port, curve):
@@ -211,7 +211,6 @@ sockets = {
     "no encryption": connect(zmq.DEALER, port, b""),
     "announcements": connect(zmq.SUB, pub, server_key.encode()),
     "plaintext announcements": connect(zmq.SUB, pub, b""),
-    "machine-local port": connect(zmq.DEALER, local_port, b""),
 }
 time.sleep(2.0)
 print([name for name, socket in sockets.items() if socket.poll(0)])
@@ -245,7 +244,7 @@ def test_unknown_peer_gets_no_reply_and_does_not_disturb_a_shard_mode_job(lan: L
         try:
             snapshot = peers[0].peek()
             ports = snapshot["fabric"]
-            arguments = [lan.address(0), *(str(ports[n]) for n in ("port", "local_port", "pub_port"))]
+            arguments = [lan.address(0), *(str(ports[n]) for n in ("port", "pub_port"))]
             command = [sys.executable, "-c", UNKNOWN_PEER, *arguments, snapshot["me"]["key"]]
             unknown_peer = subprocess.Popen(
                 lan.command(2, command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT

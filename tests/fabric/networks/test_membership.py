@@ -1,4 +1,4 @@
-"""Cluster membership spreads over encrypted links, but only introductions authorize machines."""
+"""Cluster membership spreads between trusted machines, and only introductions authorize others."""
 
 from __future__ import annotations
 
@@ -30,8 +30,10 @@ def test_a_common_job_partner_does_not_authorize_a_machine(lan: Lan, tmp_path: P
             closing(ZmqFabric([1, 2], Mode.AUTO, Order.MACHINE, peers)),
         ):
             for peer, partners in zip(peers, (1, 2, 1), strict=True):
-                fabric = peer.wait_for(lambda snapshot: len(living_members(snapshot)) == 2)["fabric"]
+                snapshot = peer.peek()
+                fabric = snapshot["fabric"]
                 assert (fabric["allowed_keys"], len(fabric["links"])) == (partners, partners)
+                assert living_members(snapshot) == []  # Partners take no part in gossip.
 
 
 def test_a_machine_introduces_the_machines_in_its_settings(lan: Lan, tmp_path: Path) -> None:

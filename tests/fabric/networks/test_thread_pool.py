@@ -17,6 +17,7 @@ from support.ranks.reference import reference
 from support.running.waiting import wait_until
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.fabric.keys.keys import format_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -90,6 +91,12 @@ def test_workers_process_collectives_messages_and_store_transfers_in_any_order(n
         check_collectives([a, b], [0, 1], Mode.AUTO)
         content = np.random.default_rng(2).bytes(6 << 20)
         (tmp_path / "source").write_bytes(content)
+        for one, other in ((a, c), (c, a)):  # a process group gives no access to the store
+            me = other.peek()["me"]
+            frogzmq(
+                one.runtime_dir, "allow", format_key(me["key"]), me["endpoints"][0].removeprefix("tcp://")
+            )
+        wait_until(lambda: all(peer.peek()["swarm"]["living"] == 2 for peer in (a, c)))
         digest = frogzmq(a.runtime_dir, "store", "add", str(tmp_path / "source")).strip()
         frogzmq(c.runtime_dir, "store", "get", digest, str(tmp_path / "copy"))
         assert (tmp_path / "copy").read_bytes() == content

@@ -189,7 +189,7 @@ def test_a_named_link_exposes_only_named_files(tmp_path, store):
     root = write_tree(tmp_path / "src", {"lib/deep/a.py": b"a", "lib/.env": b"secret", "other": b"x"})
     (root / "alias").symlink_to("lib")
     digest = add_only(store, root, ["alias", "lib/deep/a.py"]).digest
-    assert [entry.path for entry in list_files(store, digest)] == ["alias/deep/a.py", "lib/deep/a.py"]
+    assert [entry.path for entry in list_files(store, digest)] == ["lib/deep/a.py"]
 
 
 def test_the_store_and_the_key_are_never_added(tmp_path):

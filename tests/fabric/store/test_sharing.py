@@ -36,9 +36,8 @@ def machines(tmp_path_factory):
     """The runtime directories of two connected peers. The second has its own store settings."""
     with Fleet(tmp_path_factory.mktemp("fleet")) as fleet:
         first = fleet.start(name="first")
-        endpoint = first.peek()["me"]["local_endpoint"]
-        config = f'peers = ["{endpoint}"]\nstore_dir = "elsewhere"\nstore_bytes = "8MiB"'
-        second = fleet.start(name="second", config=config)
+        config = 'store_dir = "elsewhere"\nstore_bytes = "8MiB"'
+        second = fleet.start(name="second", config=config, paired_with=first)
         second.wait_for(lambda snapshot: any(row["state"] == "up" for row in snapshot["peers"]))
         yield first.runtime_dir, second.runtime_dir
 

@@ -130,7 +130,7 @@ def longest_message(cls: type[Control]) -> Control:
     name = "\0" * limits.NAME_CHARS
     number = -1.2345678901234567e-300
     endpoints = ["\0" * limits.ENDPOINT_CHARS] * limits.ENDPOINTS
-    identity = dict(IDENTITY, endpoints=endpoints, pub_endpoints=endpoints, local_endpoint=endpoints[0])
+    identity = dict(IDENTITY, endpoints=endpoints, local_endpoint=endpoints[0])
     identity |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
     identity |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
     u63 = (1 << 63) - 1

@@ -243,7 +243,7 @@ def test_machines_that_are_paired_later_or_return_are_shown(tmp_path, monkeypatc
     with cluster:
         (laptop,) = cluster.machines
         laptop.start_worker()
-        with Command(laptop, "run", "--on", "all", *ELASTIC, *WAIT) as run:
+        with Command(laptop, "run", "--on", "all", *ELASTIC, "--output", "out", "wait.py") as run:
             run.expect("[laptop] [0] waiting")
             late = Machine(cluster.fleet, "late")
             cluster.machines.append(late)

@@ -30,10 +30,8 @@ def root(tmp_path):
         "project/.gitignore": "data/\nout/\nscratch.py\n",
         "project/train.py": "",
         "project/scratch.py": "",
-        "project/.env.local": "",
         "project/data/a.txt": "",
         "project/out/model.pt": "",
-        "project/out/.env": "",
         "project/out/.frogzmq-other-versions/b/model.pt": "",
         "project/configs/base.toml": "",
         "outside.py": "",
@@ -44,12 +42,13 @@ def root(tmp_path):
     return tmp_path / "project"
 
 
-def check(root, script="train.py", *, shell=None, store_bytes=1 << 30, **fields):
+def check(root, script="train.py", *, shell=None, store_bytes=1 << 30, lists_ignored=False, **fields):
     notes = []
     env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"} | (shell or {})
     store = Store(root.parent / "store", store_bytes)
     here = LocalContext(root, env, store)
-    return check_contents(CommandLine(script, **fields), here, notes.append), "\n".join(notes)
+    contents = check_contents(CommandLine(script, **fields), here, notes.append)
+    return contents, "\n".join(note for note in notes if lists_ignored or "These ignored paths" not in note)
 
 
 def paths(found):
@@ -74,7 +73,7 @@ def test_shares_and_output_are_shipped_although_ignored(root):
     }
     assert (found.output, found.outputs[0].paths()) == ("out", ["model.pt"])
     assert found.env == {"TOKEN": "secret", "A": "b=c"}
-    assert notes == "../sets/images is outside the working directory. The script finds it as ./images."
+    assert "../sets/images is outside the working directory. The script finds it as ./images." in notes
 
 
 def test_a_shared_directory_leaves_out_secrets(root):
@@ -99,7 +98,9 @@ def test_a_shared_directory_leaves_out_secrets(root):
         ({"shares": ["owner/model"]}, "write hf:owner/model"),
         ({"shares": ["."]}, "is the working directory"),
         ({"shares": [".."]}, "contains the working directory"),
-        ({"shares": [".env.local"]}, "never shipped"),
+        ({"shares": [".git"]}, "never shipped"),
+        ({"shares": ["a" * 300]}, "no such file"),
+        ({"script": "a" * 300 + ".py"}, "does not exist"),
         ({"shares": ["../sets/configs"]}, "configs/base.toml is shipped too"),
         ({"shares": ["data"], "output": "data/out"}, "overlaps --output"),
         ({"output": ""}, "inside the working directory"),
@@ -114,6 +115,7 @@ def test_a_shared_directory_leaves_out_secrets(root):
 )
 def test_mistakes_are_refused(root, fields, message):
     write(root, {"run.sh": "python train.py", "launch": "#!/usr/bin/env bash\n", "a.ipynb": "{}"})
+    (root / ".git").mkdir()
     with pytest.raises(ConfigError, match=message):
         check(root, **fields)
 
@@ -172,37 +174,6 @@ def test_variables_that_the_script_may_depend_on_are_named(root):
     shell = {"PYTHONPATH": os.pathsep.join([os.fspath(root / "configs"), os.fspath(root.parent)])}
     assert "add --env PYTHONPATH=configs" in check(root, shell=shell)[1]
     assert check(root, shell=shell, env=["PYTHONPATH=configs"])[1] == ""
-    write(root, {".env": "A=1"})
-    assert ".env is never shipped" in check(root)[1]
-
-
-CREDENTIALS = [
-    ".netrc",
-    ".aws/credentials",
-    ".ssh/work",
-    "id_ed25519",
-    "a/kaggle.json",
-    "prod.env",
-    "server.pem",
-]
-CREDENTIALS += [".git-credentials", ".pypirc", ".cache/huggingface/token", "wandb.key"]
-
-
-def test_credentials_are_named_unless_they_are_shared_by_name(root):
-    harmless = {
-        "ca.pem": "-----BEGIN CERTIFICATE-----",
-        ".ssh/work.pub": "",
-        "token": "",
-        "credentials.py": "",
-    }
-    write(root, dict.fromkeys(CREDENTIALS, "-----BEGIN OPENSSH PRIVATE KEY-----") | harmless)
-    write(root, {"data/kaggle.json": ""})
-    project_note, share_note = check(root, shares=["data"])[1].splitlines()
-    listed, remedy = project_note.partition("workers: ")[2].split(". To leave them out, ")
-    assert sorted(listed.split(", ")) == sorted(CREDENTIALS)
-    assert remedy.startswith("add them to .gitignore")
-    assert "data/kaggle.json. To leave them out, move them out of data" in share_note
-    assert check(root, shares=["data", "data/kaggle.json", *CREDENTIALS])[1] == ""
 
 
 def test_ignored_paths_are_named_without_the_clutter_of_tools(root):
@@ -211,8 +182,11 @@ def test_ignored_paths_are_named_without_the_clutter_of_tools(root):
         {".gitignore": "data/\nout/\n.*_cache\nvenv\n*.pkl\n", ".ruff_cache/x": "", "venv/pyvenv.cfg": ""},
     )
     write(root, {"configs/meta.pkl": "", "scratch.py": ""})
-    assert "not shipped: data/, configs/meta.pkl. Use --share" in check(root, output="out")[0].ignored
-    assert check(root, output="out", shares=["data", "configs/meta.pkl"])[0].ignored == ""
+    assert (
+        "not shipped: data/, configs/meta.pkl. Use --share"
+        in check(root, output="out", lists_ignored=True)[1]
+    )
+    assert check(root, output="out", shares=["data", "configs/meta.pkl"], lists_ignored=True)[1] == ""
 
 
 def test_a_link_that_leaves_the_output_directory_gets_a_warning(root):

@@ -71,8 +71,8 @@ def test_other_failures_are_not_explained(root, output):
     assert explain(root, output) == []
 
 
-def test_files_that_cannot_be_shared_get_another_remedy(root):
-    assert "--env NAME" in explain(root, f"{MISSING}'.env'")[0]
+def test_a_credential_has_to_be_named(root):
+    assert "like a credential. To ship it, add --share .env." in explain(root, f"{MISSING}'.env'")[0]
 
 
 def test_only_the_last_errors_are_explained(root):

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from frogzmq.base.files import MAX_TEXT_BYTES
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.limits import SWEEP_LINES
-from frogzmq.fleet.remote.launcher.sweep_file import MAX_SWEEP_BYTES, read_sweep
+from frogzmq.fleet.remote.launcher.sweep_file import read_sweep
 
 
 def read(directory: Path, content: str | bytes) -> dict[int, list[str]]:
@@ -21,8 +22,10 @@ def read(directory: Path, content: str | bytes) -> dict[int, list[str]]:
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("bom", ["", "\ufeff"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize(
+    ("encoding", "bom"),
+    [("utf-8", ""), ("utf-8", "\ufeff"), ("utf-16-le", "\ufeff"), ("utf-16-be", "\ufeff")],
+)
 def test_lines_keep_their_numbers_in_any_encoding(tmp_path, encoding, bom, newline):
     text = bom + newline.join(["# it's a test", "--lr 1", "", " \t", "--name é"])
     assert read(tmp_path, text.encode(encoding)) == {2: ["--lr", "1"], 5: ["--name", "é"]}
@@ -54,7 +57,7 @@ def test_no_shell_interprets_a_line(tmp_path, line, arguments):
         (r"my\ file", "trailing backslash"),
         (r'"{\"a\": 1}"', "does not escape a quote"),
         (r"{\"a\":1}", "does not escape a quote"),
-        ("--lr\0 1", r"U\+0000"),
+        ("--lr\a 1", r"U\+0007"),
         ("--lr 1\u2028--lr 2", r"U\+2028"),
         ("\u2013lr 1", "typographic"),
         ("--name “a b”", "typographic"),
@@ -88,10 +91,10 @@ def test_a_file_that_is_no_sweep_is_refused(tmp_path):
         with pytest.raises(ConfigError, match=f"rates.txt has {problem}"):
             read(tmp_path, content)
     with pytest.raises(ConfigError, match="larger than"):
-        read(tmp_path, b"a" * (MAX_SWEEP_BYTES + 1))
-    with pytest.raises(ConfigError, match="rates: It is a directory"):
+        read(tmp_path, b"a" * (MAX_TEXT_BYTES + 1))
+    with pytest.raises(ConfigError, match="Cannot read the sweep"):
         read_sweep(tmp_path, "rates")
-    with pytest.raises(ConfigError, match="rates: No such file"):
+    with pytest.raises(ConfigError, match="missing: No such file"):
         read_sweep(tmp_path / "missing", "rates")
 
 

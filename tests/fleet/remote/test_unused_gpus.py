@@ -12,7 +12,7 @@ from support.running.forked import COLD
 
 from frogzmq.base.platform.gpus import GpuDriver
 from frogzmq.fleet.remote.torch_builds import installation_advice
-from frogzmq.fleet.remote.unused_gpus import explain_unused_gpus
+from frogzmq.fleet.remote.unused_gpus import explain_unused_gpus, hide_unusable_gpus
 
 pytestmark = pytest.mark.integration
 
@@ -106,3 +106,47 @@ def test_only_ptx_runs_on_a_later_generation(explain, architecture, works):
 )
 def test_the_advised_release_exists_in_that_variant(installed, cuda_major, gpus, advice):
     assert advice in installation_advice(GpuDriver([], cuda_major=cuda_major), gpus, installed)
+
+
+def cuda_library(version, error=0):
+    """Return a stand-in for ctypes that has only the driver's CUDA library."""
+    return f"""\
+from types import SimpleNamespace
+c_int, pointer = SimpleNamespace, lambda number: number
+CDLL = lambda name: SimpleNamespace(
+    cuInit=lambda flags: {error}, cuDriverGetVersion=lambda number: setattr(number, "value", {version})
+)
+"""
+
+
+# What NVML and the CUDA library say, the CUDA of torch, whether torch starts, and what the launcher does.
+LAUNCHES = {
+    "no driver": (nvml(0, error=12), cuda_library(0), "13.0", False, "nothing"),
+    "older minor version": (nvml(12020), cuda_library(12020), "12.8", True, "nothing"),
+    "forward compatibility package": (nvml(12020), cuda_library(13000), "13.0", True, "nothing"),
+    "CUDA library elsewhere": (nvml(12020), "", "13.0", True, "asks torch"),
+    "ROCm beside an NVIDIA GPU": (nvml(12020), cuda_library(12020), None, True, "asks torch"),
+    "torch for CPUs": (nvml(12020), cuda_library(12020), None, False, "asks torch"),
+    "old driver": (nvml(12020), cuda_library(12020), "13.0", False, "Driver 535.1 is too old"),
+    "broken driver": (nvml(13000), cuda_library(13000, error=999), "13.0", False, "CUDA unknown error"),
+}
+
+
+@pytest.mark.parametrize("machine", LAUNCHES)
+def test_a_launcher_hides_only_gpus_that_torch_cannot_start(monkeypatch, tmp_path, capsys, machine):
+    driver, library, cuda, works, action = LAUNCHES[machine]
+    monkeypatch.setitem(sys.modules, "pynvml", ModuleType("pynvml"))
+    exec(driver, vars(sys.modules["pynvml"]))
+    (tmp_path / "ctypes.py").write_text(library)
+    (tmp_path / "torch").mkdir()
+    (tmp_path / "torch/version.py").write_text(f"cuda = {cuda!r}")
+    (tmp_path / "torch/__init__.py").write_text(f"{torch(cuda, works=works)}open(__file__ + '.ran', 'w')")
+    for name, value in {"PYTHONPATH": str(tmp_path), "CUDA_VISIBLE_DEVICES": "0,1", COLD: "1"}.items():
+        monkeypatch.setenv(name, value)
+
+    hide_unusable_gpus()
+
+    assert (tmp_path / "torch/__init__.py.ran").exists() == (action != "nothing")
+    hides = action not in ("nothing", "asks torch")
+    assert os.environ["CUDA_VISIBLE_DEVICES"] == ("" if hides else "0,1")
+    assert [action in line for line in capsys.readouterr().err.splitlines()] == ([True] if hides else [])

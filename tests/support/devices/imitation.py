@@ -15,6 +15,7 @@ tests a team on an accelerator.) The imitation raises where the real machine is 
 """
 
 import json
+import os
 import shutil
 import sys
 import sysconfig
@@ -66,7 +67,7 @@ def begin():
     if machine.is_driver_too_old:
         torch._C._cuda_getDeviceCount = lambda: warnings.warn(OLD_DRIVER, stacklevel=2) or 0
         torch._C._cuda_getCurrentRawStream = None  # torch imports it from a build with CUDA
-        torch.cuda.device_count = lambda: 1  # it asks NVML instead
+        torch.cuda.device_count = lambda: int(os.environ.get("CUDA_VISIBLE_DEVICES") != "")  # it asks NVML
         torch.cuda._lazy_init = MagicMock(side_effect=RuntimeError(OLD_DRIVER))
         torch._C._cuda_setDevice = torch.cuda._lazy_init
         torch._C._accelerator_getAccelerator = lambda: torch.device("cuda")

@@ -12,6 +12,7 @@ from support.running.waiting import wait_until
 from frogzmq.base.platform import polling
 from frogzmq.base.types import PeerId
 from frogzmq.fabric.addresses import tcp_endpoint
+from frogzmq.fabric.core.connections.authorization import Grantor, Source
 from frogzmq.fabric.core.events import Event, LinkReceived, LinkUp, Received
 from frogzmq.fabric.core.settings import Counters
 from frogzmq.fabric.daemon.chunk_receiver import EncodedChunk
@@ -44,13 +45,12 @@ class Node:
         self.transport.frames.on_chunk = self._on_chunk
         self.transport.frames.on_encoded_chunk = self.transport.aes_port.deliver = self._on_encoded_chunk
         self.endpoint = tcp_endpoint(host, self.transport.listener.port)
-        pub = tcp_endpoint(host, self.transport.listener.pub_port)
         self.who = Identity(
             peer=peer,
             instance="1-x",
             name=directory.name,
             endpoints=[self.endpoint],
-            pub_endpoints=[pub],
+            pub_port=self.transport.listener.pub_port,
             key=public.decode(),
             bulk_port=self.transport.aes_port.port,
             sealed=aes,
@@ -105,15 +105,14 @@ def poll_until(done: Callable[[], object], *nodes: Node) -> None:
 
 def authorize(transport: Transport, key: str) -> None:
     """Let a key connect to a transport that has no core."""
-    transport.allow_list.authorization.add_process_group(
-        [Identity(peer=peer_id_of(key), instance="", name="", endpoints=[], key=key)]
-    )
+    authorization, grantor = transport.allow_list.authorization, Grantor(Source.KNOWN_HOST)
+    authorization.replace(grantor, authorization.keys_of(grantor) | {peer_id_of(key): key})
 
 
-def connect_nodes(one: Node, two: Node, endpoint: str = "", pub: str = "") -> None:
+def connect_nodes(one: Node, two: Node, endpoint: str = "") -> None:
     """Connect ``one`` to ``two`` and subscribe it to the announcements of ``two``."""
     endpoint = endpoint or two.endpoint
     authorize(two.transport, one.who.key)
     one.transport.dial(endpoint, two.who.key)
     poll_until(one.welcomed, one, two)
-    one.transport.attach(two.who.peer, endpoint, pub or two.who.pub_endpoints[0])
+    one.transport.attach(two.who.peer, endpoint, two.who.pub_port)

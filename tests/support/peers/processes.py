@@ -18,6 +18,8 @@ from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq.base.compat import SAFE_PATH
 from frogzmq.base.platform import PORTABLE, local_socket
+from frogzmq.fabric.keys.keys import load_or_create
+from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.fabric.memory.arena import arena_directories
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -25,6 +27,8 @@ INTERNAL_ERROR_TEXT = "An internal error occurred ("
 """Start of the message that a peer logs when it recovers from a bug."""
 SHUFFLE_WORKERS = "\n" + Path(__file__).with_name("shuffled_workers.py").read_text()
 """For ``Fleet.start(before=...)``. Turns on the peer's thread pool, and shuffles its tasks."""
+NO_ENCRYPTION = 'encryption = "off"\nbind = "127.0.0.1"\n'
+"""For ``Fleet.start(config=...)``. Any client on this machine may then connect."""
 POOL_THREADS = 3
 """For ``Fleet.start(threads=...)``. The peer then uses its thread pool as it would with three cores."""
 
@@ -147,6 +151,7 @@ class Fleet:
         before: str = "pass",
         has_injected_bugs: bool = False,
         threads: int = POOL_THREADS if PORTABLE else 0,
+        paired_with: PeerProcess | None = None,
     ) -> PeerProcess:
         """Start a peer.
 
@@ -158,6 +163,7 @@ class Fleet:
                 before other modules import from it.
             has_injected_bugs: Whether the peer is expected to log internal errors.
             threads: The setting ``workers``, unless ``config`` has it. With 0, it follows from the cores.
+            paired_with: A running peer. Each becomes a known host of the other.
         """
         if self.shuffles_workers and SHUFFLE_WORKERS not in before:
             before += SHUFFLE_WORKERS
@@ -166,6 +172,8 @@ class Fleet:
         number = len(self.peers)
         directory = runtime_dir or self.directory / f"m{number}"
         directory.mkdir(mode=0o700, exist_ok=True)
+        if paired_with is not None:
+            _pair(directory, paired_with)
         settings = self.directory / f"m{number}.toml"
         # Paired peers announce themselves by multicast, which must not reach the test machine's real network.
         no_discovery = "" if "setns" in before or "discover" in config else "discover = false\n"
@@ -232,6 +240,16 @@ class Fleet:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _pair(directory: Path, running: PeerProcess) -> None:
+    """Pair the peer that is about to start in ``directory``."""
+    key = load_or_create(directory).public
+    with KnownHosts(running.runtime_dir).edit() as hosts:
+        hosts.allow(key, "", [])
+    me = running.peek()["me"]
+    with KnownHosts(directory).edit() as hosts:
+        hosts.allow(me["key"], me["name"], [me["local_endpoint"]])
 
 
 def _environment(directory: Path) -> dict[str, str]:

@@ -59,9 +59,13 @@ class Rank:
 
 
 class Pool:
-    """Runs jobs on reusable ranks. ``close`` stops every process that the pool started."""
+    """Runs jobs on reusable ranks. ``close`` stops every process that the pool started.
 
-    def __init__(self) -> None:
+    With ``is_paired``, the other machines are paired with machine 0.
+    """
+
+    def __init__(self, *, is_paired: bool = False) -> None:
+        self._is_paired = is_paired
         self.directory = Path(tempfile.mkdtemp(prefix="frp-"))
         self.fleet = Fleet(self.directory)
         self._ranks: list[Rank] = []
@@ -70,7 +74,8 @@ class Pool:
     def machine(self, index: int) -> Path:
         """Return the runtime directory of a machine once its peer is ready. Starts the peers on first use."""
         for threads in PEER_THREADS[len(self.fleet.peers) :]:
-            self.fleet.start(ready=False, threads=threads)
+            first = self.fleet.peers[0].wait_ready() if self._is_paired and self.fleet.peers else None
+            self.fleet.start(ready=False, threads=threads, paired_with=first)
         return self.fleet.peers[index].wait_ready().runtime_dir
 
     def run(

@@ -35,13 +35,12 @@ from frogzmq.fabric.wire.messages.base import Identity, Message
 def identity(number: int, name: str, instance: str = "1", endpoints: list[str] | None = None) -> Identity:
     """Return a peer identity. By default, its only address is ``tcp://10.0.0.<number>:7000``."""
     listening = [f"tcp://10.0.0.{number}:7000"] if endpoints is None else endpoints
-    pub_endpoints = [endpoint.replace(":7000", ":7001") for endpoint in listening] + ["tcp://127.0.0.1:7001"]
     return Identity(
         peer=f"{number:016x}",
         instance=instance,
         name=name,
         endpoints=listening,
-        pub_endpoints=pub_endpoints,
+        pub_port=7001,
         local_endpoint="tcp://127.0.0.1:7000",
         netns=f"net{number}",
     )

@@ -72,6 +72,12 @@ class Machine:
     def name(self, peer):
         return self.network.machines[peer].label
 
+    def may_see(self, peer, digest):
+        return True
+
+    def may_see_process(self, peer, pid):
+        return True
+
     def connect(self, peer, now, out):
         pass
 

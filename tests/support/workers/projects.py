@@ -272,7 +272,7 @@ WITHOUT_INSTALLATION = [
         {".gitignore": "wandb/\ncheckpoints/\n", "notes.txt": "", ".netrc": File("", 0o600)},
         output="checkpoints",
         runs=1,
-        says=["usually hold credentials", "Stored the other files", "not stored in place: notes.txt"],
+        says=["look like credentials", "Stored the other files", "not stored in place: notes.txt"],
     ),
     Project(
         "git-submodule",
@@ -415,7 +415,7 @@ WITH_INSTALLATION = [
         },
         output="logs",
         install="uv pip install -r requirements.txt",
-        says=[".env is never shipped", "environment.yaml are not read"],
+        says=["are not shipped: .env", "environment.yaml are not read"],
     ),
     Project(
         "cookiecutter-data-science",

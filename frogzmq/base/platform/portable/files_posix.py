@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from frogzmq.base.platform.shell import quote
+
 # CIFS, 9p and FUSE cannot sync directories.
 _NO_DIRECTORY_SYNC_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 
@@ -36,7 +38,7 @@ def access_of(target: Path | int, follow_symlinks: bool) -> tuple[str, bool, boo
 
 
 def make_private_command(path: Path) -> str:
-    return f"chmod {700 if path.is_dir() else 600} {path}"
+    return f"chmod {700 if path.is_dir() else 600} {quote(path.absolute())}"
 
 
 def create_private_dir(directory: Path) -> None:

@@ -16,6 +16,7 @@ from functools import cache
 from pathlib import Path
 
 from frogzmq.base.platform.portable import acl_windows as acl
+from frogzmq.base.platform.shell import quote
 
 assert sys.platform == "win32"  # tells mypy to skip this module elsewhere
 
@@ -109,7 +110,7 @@ def is_real_directory(info: os.stat_result) -> bool:
 def make_private_command(path: Path) -> str:
     # `/reset` removes the explicit entries, and `/inheritance:r` the inherited ones.
     grant = f"*{current_user()}:{'(OI)(CI)F' if path.is_dir() else 'F'}"
-    return f'icacls "{path}" /reset, then icacls "{path}" /inheritance:r /grant:r "{grant}"'
+    return f'icacls {quote(path)} /reset, then icacls {quote(path)} /inheritance:r /grant:r "{grant}"'
 
 
 def create_private_dir(directory: Path) -> None:

@@ -284,28 +284,15 @@ class Contact:
 
     def candidates(self, me: Identity) -> list[tuple[str, str]]:
         """Return ``(address, key)`` pairs to dial, best first. An empty key means no encryption."""
-        if self.is_on_machine_of(me):
-            rows = [(self.who.local_endpoint, "")]
-        else:
-            rows = [(endpoint, self.who.key) for endpoint in self.who.endpoints]
+        endpoints = [self.who.local_endpoint] if self.is_on_machine_of(me) else self.who.endpoints
+        rows = [(endpoint, self.who.key) for endpoint in endpoints]
         rows += self.seeds.items()
         return list(dict(rows).items())[:MAX_ENDPOINTS]
 
-    def pub_endpoint(self, endpoint: str) -> str:
-        """Return the address of the peer's ``Publish`` socket that matches ``endpoint``; empty if none."""
-        pubs = self.who.pub_endpoints
-        endpoint = address_of(endpoint)
-        if not pubs or route_type_of(endpoint) != "direct":
-            return ""
-        if endpoint == self.who.local_endpoint:
-            return pubs[-1]
-        if endpoint in self.who.endpoints:
-            index = self.who.endpoints.index(endpoint)
-            return pubs[index] if index < len(pubs) else ""
-        if is_loopback(host_of(endpoint)):
-            return ""
-        # The peer does not advertise this configured address. Use the same host with the ``Publish`` port.
-        return endpoint.rpartition(":")[0] + ":" + pubs[0].rpartition(":")[2]
+    @property
+    def is_tunneled(self) -> bool:
+        address = address_of(self.endpoint)
+        return is_loopback(host_of(address)) and address not in (*self.who.endpoints, self.who.local_endpoint)
 
     @property
     def route_explanation(self) -> str:
@@ -318,7 +305,7 @@ class Contact:
             return "neither machine can connect to the other"
         if not route_type or current_address == self.who.local_endpoint:
             return "on this machine" if route_type else ""
-        if is_loopback(host_of(current_address)) and current_address not in self.who.endpoints:
+        if self.is_tunneled:
             return "through a tunnel"
         others = {address for address in (*self.who.endpoints, *self.seeds) if address != current_address}
         if self.path_reason or not others:
@@ -488,6 +475,10 @@ def other_protocol_text(protocol: int, subject: str = "It") -> str:
 
 def restarted_text(old: Identity) -> str:
     return f"peer {describe_peer(old)} restarted: the state of its previous instance {old.instance} is lost"
+
+
+def job_ended_text(who: Identity, me: Identity) -> str:
+    return f"peer {describe_peer(who)}: its job with {me.name} has ended"
 
 
 def unauthorized_text(who: Identity, me: Identity) -> str:

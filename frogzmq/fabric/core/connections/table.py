@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from heapq import heappop, heappush
+from itertools import filterfalse
 from random import Random
 
 from frogzmq.base.types import PeerId
@@ -26,6 +27,7 @@ from frogzmq.fabric.core.connections.contact import (
     denied_text,
     describe_peer,
     duplicate_text,
+    job_ended_text,
     path_name,
     restarted_text,
     route_type_of,
@@ -88,6 +90,7 @@ class PeerTable:
     ) -> None:
         self.settings = settings
         self.authorization = authorization or Authorization()
+        self.authorization.is_enforced = bool(me.key)
         # If this peer must stop because of a duplicate identity, the reason.
         self.fatal: str | None = None
         self.denied = self.authorization.denied
@@ -152,8 +155,7 @@ class PeerTable:
             contact.last_seen = contact.link_active_at = contact.ping_at = contact.since = now
             self._search.on_linked(contact, now, first=True)
             if contact.state in ATTACHED:
-                pub = contact.pub_endpoint(contact.endpoint)
-                self._dialer.out.append(Attach(contact.peer, contact.endpoint, pub))
+                self._dialer.out.append(Attach(contact.peer, contact.endpoint, self._pub_port(contact)))
         if contact.state in ATTACHED:
             if who.instance != contact.who.instance:
                 self._challenge(contact, who, b"", now)
@@ -231,11 +233,19 @@ class PeerTable:
             self._expel(peer, unauthorized_text, now)
         return self._finish(now)
 
-    def _expel(self, peer: PeerId, explain: Callable[[Identity, Identity], str], now: float) -> None:
+    def dismiss(self, peers: list[PeerId], now: float) -> list[Effect]:
+        """Disconnect partners whose jobs have ended, which is no failure."""
+        for peer in filterfalse(self.authorization.is_trusted, peers):
+            self._expel(peer, job_ended_text, now, bye=True)
+        return self._finish(now)
+
+    def _expel(
+        self, peer: PeerId, explain: Callable[[Identity, Identity], str], now: float, *, bye: bool = False
+    ) -> None:
         contact = self._touch_contact(peer)
         if contact is not None:
             if contact.state != State.DOWN:
-                self._mark_down(contact, explain(contact.who, self.me), now)
+                self._mark_down(contact, explain(contact.who, self.me), now, bye=bye)
             self._remove(contact)
 
     def release(self, peer: PeerId) -> list[Effect]:
@@ -337,7 +347,7 @@ class PeerTable:
     # ---------------------------------------------------------------------- queries
     def may_connect(self, who: Identity) -> bool:
         """Whether ``who`` is authorized. A peer is removed from the table when it stops being so."""
-        return who.peer in self.contacts or self.authorization.allows_link(self.me, who)
+        return who.peer in self.contacts or self.authorization.allows_link(who.peer)
 
     def is_up(self, peer: PeerId) -> bool:
         contact = self.contacts.get(peer)
@@ -465,7 +475,7 @@ class PeerTable:
             self._refuse(event.route, text, "WireError")
         elif who.peer == self.me.peer:
             self._on_own_identity(event.route, who)
-        elif event.peer in self.denied:  # the local port does not authenticate keys, so check here
+        elif event.peer in self.denied:  # without encryption, no handshake has checked that
             self._refuse(event.route, DENIED_REMOTELY_TEXT)
         elif (contact := self._touch_contact(event.peer)) is None:
             contact = self._get_or_create(who)
@@ -676,9 +686,14 @@ class PeerTable:
         self._on_sign_of_life(contact, now)
         self._last_epoch += 1
         contact.epoch = self._last_epoch
-        pub = "" if contact.idle else contact.pub_endpoint(contact.endpoint)
-        self._dialer.out.append(Attach(contact.peer, contact.endpoint, pub, not contact.idle))
+        self._dialer.out.append(Attach(contact.peer, endpoint, self._pub_port(contact), not contact.idle))
         self._dialer.out.append(PeerUp(contact.peer, contact.epoch))
+
+    def _pub_port(self, contact: Contact) -> int:
+        """Return where to subscribe to a job's announcements, or 0. A partner would refuse that."""
+        is_direct = route_type_of(contact.endpoint) == "direct" and not contact.is_tunneled
+        is_wanted = not contact.idle and self.authorization.is_trusted(contact.peer)
+        return contact.who.pub_port if is_direct and is_wanted else 0
 
     def _change_link(self, contact: Contact, endpoint: str, now: float) -> None:
         """Make ``endpoint`` the contact's link, and close its previous link and all attempts and trials."""
@@ -727,7 +742,9 @@ class PeerTable:
         self._begin_pass(contact, now)
 
     def _begin_pass(self, contact: Contact, now: float) -> None:
-        if not self._dialer.begin_pass(contact, self.contacts.values(), now):
+        may_relay = self.authorization.may_relay
+        relays = (other for other in self.contacts.values() if may_relay(other.peer, contact.peer))
+        if not self._dialer.begin_pass(contact, relays, now):
             self._on_pass_failed(contact, now)
 
     def _dial_next(self, contact: Contact, now: float) -> None:
@@ -935,6 +952,7 @@ class PeerTable:
     def _on_contact_timer(self, contact: Contact, now: float) -> None:
         dialing = contact.dialing
         down_s = now - contact.since
+        is_left_to_gossip = not contact.is_configured and self.authorization.is_trusted(contact.peer)
         if contact.state in REACHABLE:
             self._on_reachable_timer(contact, now)
         elif contact.state == State.LOST and now >= contact.deadline:
@@ -946,9 +964,7 @@ class PeerTable:
             self._mark_down(contact, unreachable_text(contact, self.me, now), now)
         elif contact.state == State.LOST or dialing.attempts or now >= dialing.next_attempt_at:
             self._advance_attempts(contact, now)
-        elif (
-            contact.state == State.DOWN and not contact.is_configured and down_s > self.settings.redial_for_s
-        ):
+        elif contact.state == State.DOWN and is_left_to_gossip and down_s > self.settings.redial_for_s:
             contact.deadline = math.inf  # stop redialing; any message from the peer still revives it
         else:
             self._begin_pass(contact, now)

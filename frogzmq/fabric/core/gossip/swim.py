@@ -256,6 +256,8 @@ class Membership:
         self._flush(now, out)
 
     def peer_up(self, event: PeerUp, now: float, out: list[Effect]) -> None:
+        if not self.peers.authorization.is_trusted(event.peer):
+            return
         who = self.peers.identity_of(event.peer)
         assert who is not None
         self._opened_at[event.peer] = now
@@ -267,6 +269,12 @@ class Membership:
         self.swim.on_connected(who, first_incarnation(start_ms(who)), now)
         self.anti_entropy.link_up(event.peer)
         self._flush(now, out)
+
+    def authorization_changed(self, now: float, out: list[Effect]) -> None:
+        """Add the partners that have become trusted while they were connected."""
+        for peer in self.peers.reachable():
+            if peer not in self._opened_at:
+                self.peer_up(PeerUp(peer, self.peers.contacts[peer].epoch), now, out)
 
     def peer_down(self, event: PeerDown, now: float, out: list[Effect]) -> None:
         self._opened_at.pop(event.peer, None)
@@ -294,6 +302,8 @@ class Membership:
                 self._send(peer, message, now, out)
 
     def _send(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
+        if not self.peers.authorization.is_trusted(peer):
+            return
         if self.peers.is_up(peer):
             out.append(Send(peer, message))
             return
@@ -381,5 +391,4 @@ class Membership:
             "pace": self.swim.runtime.timing.name,
             "health": self.swim.runtime.health_score,
             "members": self.swim.snapshot(now),
-            "announcements": [],  # always empty; kept because scripts may read it
         }

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
+from frogzmq.base.platform.shell import quote_operand
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.connections.table import PeerTable
 from frogzmq.fabric.core.effects import Effect, LogDeparture, Send, SendToProcess, Warn
@@ -211,7 +212,7 @@ class HeartbeatRelay:
                 return denial_text(machine, excluded[machine.peer])
         if not self._peers.may_connect(row.who):
             return f"It is not paired with {me.name}. Pair them with `frogzmq invite` and `frogzmq join`."
-        advice = f"Run `frogzmq doctor {row.who.name}` to check the connection."
+        advice = f"Run `frogzmq doctor {quote_operand(row.who.name)}` to check the connection."
         if not self._peers.is_up(row.who.peer):
             return f"{me.name} has no connection to it. {advice}"
         return f"No heartbeats arrive from it. Its process may still be starting, or be suspended. {advice}"

@@ -6,6 +6,7 @@ import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from frogzmq.base.platform.shell import quote_operand
 from frogzmq.base.text import list_some
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.connections.contact import other_protocol_text
@@ -95,7 +96,8 @@ def denial_text(denied: Identity, denied_by: Identity) -> str:
     """Explain, in complete sentences, that a machine is excluded from a job and how to allow it again."""
     return (
         f"{denied.name} is excluded from the job because {denied_by.name} has denied it. To undo this, run "
-        f"`frogzmq allow {denied.name}` on {denied_by.name} (add --everywhere if it was denied everywhere)."
+        f"`frogzmq allow {quote_operand(denied.name)}` on {denied_by.name} (add --everywhere if it was "
+        "denied everywhere)."
     )
 
 
@@ -202,7 +204,7 @@ def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> li
     if unreachable:
         texts.append(
             f"This machine is not connected to {list_some(unreachable)}. "
-            f"Run `frogzmq doctor {unreachable[0]}` to find out why."
+            f"Run `frogzmq doctor {quote_operand(unreachable[0])}` to find out why."
         )
     return texts
 

@@ -15,8 +15,9 @@ A participant's *node rank* is its position in the round. A ``row`` is a job rec
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -240,6 +241,7 @@ class Jobs:
         if any(map(closed_participant_ids, self.directory.eligible_records(join.job).values())):
             participant.ignore_close_until = now + CLOSE_TIMEOUT_S
         self.participants[event.conn] = participant
+        self.peers.authorization.share(event.pid, [join.job])
         self._publish(join.job, now, out)
         for row in self.directory.all_records(join.job).values():
             self._connect_to_owner(row, now, out)
@@ -358,12 +360,19 @@ class Jobs:
         participants += self.departed.get(job, ())
         row = self.directory.publish(job, [*participants, *extra], now, in_use=bool(participants))
         self.directory.report_overflow(now, out)
-        neighbors = self.peers.reachable()
+        neighbors = [peer for peer in self.peers.reachable() if self.peers.authorization.may_see(peer, job)]
         if len(neighbors) > PUSH_FANOUT:
             job_peers = [peer for peer in self.directory.eligible_records(job) if self.peers.is_up(peer)]
             neighbors = list(dict.fromkeys(job_peers + self._rng.sample(neighbors, PUSH_FANOUT)))
         out.extend(Send(peer, row) for peer in neighbors)
         self._update_rounds(job, self.id, now, out)
+
+    def _send_to_partners(self, peers: Iterable[PeerId], now: float, out: list[Effect]) -> None:
+        """Send the local records of the jobs that ``peers`` are partners in. Gossip does not reach them."""
+        for peer, job in product(peers, self._local_jobs()):
+            record = self.directory.records.get((job, self.id))
+            if record is not None and self.peers.authorization.is_shared(peer, job):
+                out.append(Send(peer, record.aged(now)))
 
     def _on_row(self, peer: PeerId, row: jobs.JobRecordMessage, now: float, out: list[Effect]) -> None:
         previous_row = self.directory.eligible_records(row.job).get(row.who.peer)
@@ -374,6 +383,8 @@ class Jobs:
         if outcome != MergeResult.STORED:
             return
         self._connect_to_owner(row, now, out)
+        if previous_row is None:
+            self._send_to_partners([peer], now, out)
         # Close the job here only if a participant's `closed` flag has just been set. A flag that is already
         # set in the first record from a machine refers to a previous run of the job.
         if (
@@ -639,6 +650,7 @@ class Jobs:
         machine = self.peers.identity_of(peer)
         assert machine is not None
         self.directory.link_up(machine)
+        self._send_to_partners([peer], now, out)
         for round_ in self.rounds.values():
             if peer in round_.message.peers:
                 round_.store.peer_up(peer, now, out)
@@ -693,6 +705,7 @@ class Jobs:
             self._maybe_propose_all(now, out)
         if now >= self.teams.deadline:
             self.teams.report_missing_heartbeats(now, out)
+            self._send_to_partners(self.peers.reachable(), now, out)
         self.commit.tick(now, out)
         for job in [job for job, recheck_at in self._recheck_at.items() if now >= recheck_at]:
             del self._recheck_at[job]

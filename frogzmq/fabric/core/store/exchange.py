@@ -129,6 +129,10 @@ class ChunkExchange:
         self._server.on_closed(event.conn, out)
 
     def _on_query(self, peer: PeerId, query: store.ContentQuery, now: float, out: list[Effect]) -> None:
+        if not self._server.may_read(peer, query.content):
+            status = store.ContentStatus(content=query.content, availability=store.Availability.NONE)
+            out.append(Send(peer, status))
+            return
         if not self._reporter.on_query(peer, query, now, out):
             out.append(effects.RefreshStore())  # a process may have added the content since the last poll
         if query.fetching:

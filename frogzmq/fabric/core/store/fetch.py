@@ -32,6 +32,7 @@ class Fetch:
 
     def __init__(self, event: FetchStarted, rng: Random, now: float) -> None:
         self.conn = event.conn
+        self.pid = event.pid
         self.content = event.content
         self.audience = event.audience
         self.to_disk = event.to_disk
@@ -195,7 +196,7 @@ class Fetch:
     def _describe(self, links: Links) -> str:
         others = [source for source in self.sources.values() if source.peer != links.me or not self.content]
         if not others:
-            return "No other machine is connected."
+            return "No paired machine is connected."
         others.sort(key=lambda source: source.availability or (math.inf if source.named else 0), reverse=True)
         parts = [f"{links.name(source.peer)} ({_condition(source, links)})" for source in others]
         return f"Asked: {list_some(parts, MAX_NAMES_SHOWN)}."
@@ -205,7 +206,8 @@ def _condition(source: Source, links: Links) -> str:
     if not links.is_up(source.peer):
         return "not reachable"
     if source.availability == Availability.NONE:
-        return "does not have it"
+        is_partner = not links.may_see(source.peer, "")  # a trusted machine may see any digest
+        return "is not paired, and has not put it during this job" if is_partner else "does not have it"
     if source.availability is None or source.requests or source.timed_out:
         return "does not respond"
     if source.corrupt:

@@ -112,6 +112,7 @@ class ChunkFetcher:
             ):
                 audience = fetch.audience
                 neighbors = [peer for peer in links.neighbors() if audience is None or peer in audience]
+                neighbors = [peer for peer in neighbors if links.may_see_process(peer, fetch.pid)]
                 for peer in neighbors[:MAX_ASKED_NEIGHBORS]:
                     fetch.add_source(peer, named=False)
         for source in list(fetch.sources.values()):

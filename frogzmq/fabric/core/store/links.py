@@ -26,6 +26,8 @@ class Links(Protocol):
     def is_connecting(self, peer: PeerId) -> bool: ...
     def neighbors(self) -> list[PeerId]: ...
     def name(self, peer: PeerId) -> str: ...
+    def may_see(self, peer: PeerId, digest: str) -> bool: ...
+    def may_see_process(self, peer: PeerId, pid: int) -> bool: ...
 
     def connect(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         """Open a link with lanes for chunks, if the machine is known and has no such link."""
@@ -66,6 +68,12 @@ class PeerLinks:
     def name(self, peer: PeerId) -> str:
         who = self._identity(peer)
         return who.name if who is not None and who.name else peer
+
+    def may_see(self, peer: PeerId, digest: str) -> bool:
+        return peer == self.me or self._peers.authorization.may_see(peer, digest)
+
+    def may_see_process(self, peer: PeerId, pid: int) -> bool:
+        return self._peers.authorization.may_see_process(peer, pid)
 
     def connect(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         if peer == self.me or peer in self._peers.denied:

@@ -24,6 +24,7 @@ class _Provider:
 
     content: str = ""
     digests: set[str] = field(default_factory=set)
+    pid: int = 0
     queue: dict[str, None] = field(default_factory=dict)  # chunks to read, oldest first
     reading: set[str] = field(default_factory=set)
 
@@ -44,8 +45,16 @@ class ChunkServer:
     def is_offered(self, content: str) -> bool:
         return any(provider.content == content for provider in self._providers.values())
 
+    def may_read(self, peer: PeerId, digest: str) -> bool:
+        """Return whether ``peer`` may have a chunk. A partner gets only what its job shares or offers."""
+        return self._links.may_see(peer, digest) or any(
+            self._links.may_see_process(peer, offer.pid)
+            for offer in self._providers.values()
+            if digest == offer.content or digest in offer.digests
+        )
+
     def on_offered(self, event: events.ContentOffered, now: float, out: list[Effect]) -> None:
-        self._providers[event.conn] = _Provider(event.content, event.digests)
+        self._providers[event.conn] = _Provider(event.content, event.digests, event.pid)
 
     def on_closed(self, conn: ConnId, out: list[Effect]) -> None:
         provider = self._providers.pop(conn, None)
@@ -66,7 +75,9 @@ class ChunkServer:
         # On a slow link, a request can time out while its chunk is still in flight.
         in_flight = self._sent.get(peer, {}) if request.repeated and links.is_sending(peer, now) else {}
         for digest in request.digests:
-            if digest in in_flight and in_flight[digest] < MAX_IGNORED_REPEATS:
+            if not self.may_read(peer, digest):
+                out.append(Send(peer, ChunksUnavailable(digests=[digest])))
+            elif digest in in_flight and in_flight[digest] < MAX_IGNORED_REPEATS:
                 in_flight[digest] += 1
             elif self._waiting_counts[peer] < MAX_WAITING:
                 requesters = self._waiting.setdefault(digest, {})

@@ -1,7 +1,7 @@
 """Authorizes *guests*: machines that may connect only while a local process needs them.
 
-A process either lists them (``AdmitMachines``), or has the peer find them with a reusable invitation
-(``Enroll``). Guests are never saved, and never introduced to other machines.
+A process either lists its job's partners (``AdmitMachines``), or has the peer find trusted machines with a
+reusable invitation (``Enroll``). Guests are never saved, and never introduced to other machines.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import partial
 from itertools import count
 
 from frogzmq.fabric.core.connections.authorization import Grantor, Source
+from frogzmq.fabric.core.connections.partners import GRACE_S
 from frogzmq.fabric.daemon.discovery.enrollment import Enrollment
 from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
@@ -24,8 +25,6 @@ from frogzmq.fabric.wire.messages.pairing import AdmitMachines, Enroll
 log = logging.getLogger("frogzmq.peer")
 
 POLL_INTERVAL_S = 0.5
-# Guests stay this long after the last process that needed them, to receive its final messages.
-GRACE_S = 5.0
 MAX_NOTES = 16  # remembered per admission, so that they are not repeated
 
 
@@ -48,15 +47,15 @@ class Guests:
         self._network = network
         self._driver = network.driver
         self._ranks = ranks
-        self._admissions: dict[str, _Admission] = {}  # by the request, as JSON
+        self._admissions: dict[tuple[str, int], _Admission] = {}  # by the request, as JSON, and pid
         self._numbers = count()
         self.requests: RequestHandlers = {AdmitMachines: self._admit, Enroll: self.enroll}
 
     def _hold(
-        self, conn: RankConnection | None, request: AdmitMachines | Enroll, source: Source
+        self, conn: RankConnection | None, request: AdmitMachines | Enroll, source: Source, pid: int = 0
     ) -> _Admission:
-        new = _Admission(Grantor(source, next(self._numbers)))
-        admission = self._admissions.setdefault(request.model_dump_json(), new)
+        new = _Admission(Grantor(source, next(self._numbers), pid))
+        admission = self._admissions.setdefault((request.model_dump_json(), pid), new)
         admission.holders.add(conn)
         admission.ends_at = math.inf
         self.deadline = self._driver.clock()
@@ -64,7 +63,7 @@ class Guests:
 
     def _admit(self, conn: RankConnection, request: AdmitMachines) -> None:
         core, now = self._driver.core, self._driver.clock()
-        admission = self._hold(conn, request, Source.LAUNCHER)
+        admission = self._hold(conn, request, Source.LAUNCHER, conn.pid)
         machines = [who for who in request.machines if is_genuine(who) and who.peer != core.id]
         self._driver.execute(core.authorize(admission.grantor, {who.peer: who.key for who in machines}, now))
         for who in machines:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from frogzmq.base.platform.processes import is_stopped
@@ -62,14 +63,14 @@ class Reporter:
         core.membership.keep_links(limits.MONITORED_MACHINES, now, out)
         self._driver.execute(core.apply_flow_control(out) + core.peers.ping_idle(peers, now))
         self.last_event_at = {peer: self.last_event_at.get(peer, 0.0) for peer in (core.id, *peers)}
-        self._deliver(core.id, self._local_update(self.last_event_at[core.id], curves))
+        self._deliver(core.id, self._local_update(core.id, self.last_event_at[core.id], curves))
         for peer in peers:
             self._network.transport.send(peer, ReportRequest(after=self.last_event_at[peer], curves=curves))
 
     def _on_request(self, event: Received) -> None:
         assert isinstance(event.message, ReportRequest)
         after = event.message.after
-        update = self._local_update(after, event.message.curves)
+        update = self._local_update(event.peer, after, event.message.curves)
         self._network.transport.send(event.peer, ReportReply(after=after, news=update.to_bytes()))
 
     def _on_answer(self, event: Received) -> None:
@@ -88,15 +89,30 @@ class Reporter:
         self.on_report(peer, printable(identity.name) if identity else peer, update)
 
     # ------------------------------------------------------------------------- this machine's report
-    def _local_update(self, after: float, with_curves: bool) -> MachineUpdate:
+    def _local_update(self, reader: PeerId, after: float, with_curves: bool) -> MachineUpdate:
         now = self._driver.clock()
         if now >= self._cached_at + CACHE_TTL_S:
             self._cached_report = MachineReport.model_validate(self._build_report(now))
             self._cached_at = now
+        if reader == self._core.id or self._core.authorization.is_trusted(reader):
+            report, events = self._cached_report, self._log.file.entries_after(after)
+        else:
+            report, events = self._report_for_partner(reader), []
         return MachineUpdate(
-            report=self._cached_report,
-            events=self._log.file.entries_after(after),
-            curves=self._curves() if with_curves else None,
+            report=report, events=events, curves=self._curves(report) if with_curves else None
+        )
+
+    def _report_for_partner(self, partner: PeerId) -> MachineReport:
+        """Return the part of the report that describes the job in which ``partner`` takes part."""
+        report = self._cached_report
+        may_see = partial(self._core.authorization.may_see_process, partner)
+        gids = {group.gid_hex for group in self._core.groups.values() if partner in group.host_of}
+        return MachineReport(
+            load=report.load,
+            counters={},
+            links=[link for link in report.links if link.peer == partner],
+            processes=[process for process in report.processes if may_see(process.pid)],
+            groups=[group for group in report.groups if group.gid in gids],
         )
 
     def _runs(self) -> dict[int, RunProgress]:
@@ -104,12 +120,12 @@ class Reporter:
         runs = [(conn.reported_pid, conn.progress) for conn in self._ranks.conns.values() if conn.progress]
         return dict(sorted(runs, key=lambda entry: entry[1].received_at))
 
-    def _curves(self) -> list[CurveReport]:
+    def _curves(self, report: MachineReport) -> list[CurveReport]:
         """Return one curve per job and metric: that of the process whose history covers the most steps."""
         runs = self._runs()
         candidates = [
             (process.job, name, curve.points)
-            for process in self._cached_report.processes
+            for process in report.processes
             if process.pid in runs
             for name, curve in runs[process.pid].curves.items()
             if curve.points

@@ -46,7 +46,6 @@ def transport_stats(transport: Transport) -> dict[str, Any]:
     return {
         "bind": transport.settings.bind,
         "port": transport.listener.port,
-        "local_port": transport.listener.local_port,
         "pub_port": transport.listener.pub_port,
         "encrypted": transport.settings.encrypted,
         "lanes": transport.settings.lanes,

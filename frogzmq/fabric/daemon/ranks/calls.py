@@ -50,6 +50,9 @@ class CallServer:
     def other_protocol(self, peer: PeerId) -> int | None:
         return self._core.peers.other_protocol(peer)
 
+    def may_call(self, peer: PeerId, service: ConnId) -> bool:
+        return self._core.authorization.may_see_process(peer, self._conns[service].pid)
+
     def run(self, now: float) -> None:
         self._apply(self._router.tick)
 

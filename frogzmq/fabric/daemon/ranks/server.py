@@ -650,7 +650,7 @@ class RankServer:
         member = GroupMembership(conn, message.handle, gid, message.rank, message.size, spans_machines)
         conn.members[message.handle] = self.members[gid, message.rank] = member
         group = message.group()
-        self.driver.feed(events.RankJoined(conn.id, group))
+        self.driver.feed(events.RankJoined(conn.id, group, conn.pid))
         self._early_exits.on_join(gid, message.rank, conn.reported_pid)
         missing = [m for m in group.members if m.who.peer == me.peer and (gid, m.rank) not in self.members]
         expected = ((m.rank, m.pid) for m in missing if m.who.instance == me.instance)

@@ -57,9 +57,7 @@ class StoreTransfers:
         self._serials = count(1)
         self._unverified = 0
         self.requests: RequestHandlers = {
-            store.RefreshStore: lambda conn, _: disk.refresh(
-                lambda: ranks.send_json(conn, store.StoreRefreshed())
-            ),
+            store.RefreshStore: self._on_refresh,
             store.CatalogRequest: lambda conn, _: disk.refresh(partial(self._send_catalog, conn)),
             store.FetchContent: self._on_fetch_content,
             store.FetchChunks: self._on_fetch_chunks,
@@ -88,6 +86,21 @@ class StoreTransfers:
         if self._transfers.pop(conn.id, None) is not None:
             self._driver.feed(events.TransferClosed(conn.id))
 
+    def _on_refresh(self, conn: RankConnection, message: store.RefreshStore) -> None:
+        authorization = self._core.authorization
+
+        def refresh(_: object = None) -> None:
+            self._disk.refresh(lambda: self._ranks.send_json(conn, store.StoreRefreshed()))
+
+        def share(chunks: tuple[ChunkRef, ...], present: set[str]) -> None:
+            authorization.share(conn.pid, present)
+            refresh()
+
+        if message.content and authorization.has_partners(conn.pid):
+            self._disk.list_chunks(message.content, share, refresh)
+        else:
+            refresh()
+
     def _send_catalog(self, conn: RankConnection) -> None:
         core = self._core
         records = core.holdings.records
@@ -111,6 +124,7 @@ class StoreTransfers:
                     to_disk=True,
                     urgent=message.urgent,
                     audience=message.audience,
+                    pid=conn.pid,
                 )
                 self._driver.feed(event)
 
@@ -136,6 +150,7 @@ class StoreTransfers:
             holders,
             urgent=message.urgent,
             audience=message.audience,
+            pid=conn.pid,
         )
         self._driver.feed(event)
 
@@ -150,7 +165,7 @@ class StoreTransfers:
         if message.last:
             digests, transfer.offered = transfer.offered, None
             self._ranks.send_json(conn, store.OfferAccepted())
-            self._driver.feed(events.ContentOffered(conn.id, message.content, digests))
+            self._driver.feed(events.ContentOffered(conn.id, message.content, digests, conn.pid))
 
     def _on_fragment(self, conn: RankConnection, fragment: store.OfferedFragment) -> None:
         if conn.id not in self._transfers:

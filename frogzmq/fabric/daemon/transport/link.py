@@ -148,7 +148,7 @@ class Link:
         self._lane_index = 0
         self._wants_lanes = False
         self._sub: ZmqSocket | None = None
-        self._sub_endpoint = ""
+        self._sub_port = 0
         # With IMMEDIATE, nothing is queued while the connection is down, so no stale messages arrive later.
         self.control = self._new_dealer("c", CONTROL_HWM)
         try:
@@ -239,18 +239,17 @@ class Link:
             for lane in self.lane_set.lanes:
                 self.watch_lane(lane.socket)
 
-    def subscribe(self, endpoint: str) -> ZmqSocket | None:
-        """Subscribe to the remote peer's PUB socket at ``endpoint``, which broadcasts the chunks that it has.
+    def subscribe(self, port: int) -> ZmqSocket | None:
+        """Subscribe to the remote peer's PUB socket at ``port``, which broadcasts the chunks that it has.
 
-        Returns the new SUB socket, or None if the link is already subscribed to that endpoint.
+        Returns the new SUB socket, or None if the link is already subscribed to that port.
         """
-        if endpoint == self._sub_endpoint:
+        if port == self._sub_port:
             return None
         self._drop(self._sub)
-        # Reuse the link's resolved host and take only the port from ``endpoint``.
-        address = f"{self.address.rpartition(':')[0]}:{endpoint.rpartition(':')[2]}"
+        address = f"{self.address.rpartition(':')[0]}:{port}"
         self._sub = self._new_socket(zmq.SUB, CONTROL_HWM, address)
-        self._sub_endpoint = endpoint
+        self._sub_port = port
         self._sub.setsockopt(zmq.SUBSCRIBE, b"")
         self._sub.connect(address)
         return self._sub

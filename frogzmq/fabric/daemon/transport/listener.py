@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TypeAlias
 
@@ -49,9 +48,9 @@ from frogzmq.fabric.wire.messages.pairing import TokenJoin
 
 log = logging.getLogger("frogzmq.auth")
 
-# ZAP is ZeroMQ's authentication protocol. Encrypted listeners use this domain. Plaintext listeners have no
-# domain and skip ZAP.
+# ZAP is ZeroMQ's authentication protocol. Without encryption, listeners have no domain and skip it.
 ZAP_DOMAIN = b"frogzmq"
+PUB_DOMAIN = b"pub"  # the optional PUB socket, whose events are not for partners
 EVENTS_DOMAIN = b"events"  # the local event stream, if it uses TCP
 ENROLLMENT_DOMAIN = b"enrollment"  # the ports of reusable invitations
 AUTH_GRACE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
@@ -131,6 +130,9 @@ class AllowList:
             return b"200" if key == self.subscriber_key else b"400", b"", b""
         if frames[2] == ENROLLMENT_DOMAIN:
             return b"200" if key in self.invitation_keys else b"400", b"", key.encode()
+        if frames[2] == PUB_DOMAIN:
+            is_trusted = key == self._own_key or self.authorization.is_trusted(key_owner(key))
+            return b"200" if is_trusted and self.is_authorized(key) else b"400", b"", b""
         address = _address(frames[3])
         if frames[2] == ZAP_DOMAIN and (self.is_authorized(key) or key in self.open_invite_keys):
             if self.is_authorized(key):
@@ -277,25 +279,14 @@ class InboundFrames:
 MAX_WRONG_KEY_CLIENTS = 256
 MAX_OLDER_CONNECTIONS = 7  # inbound control connections remembered per peer, in addition to the newest
 REPLY_TYPES = (Welcome, Refuse, Pong)  # message types that reply to a request on the same connection
-
-
-@dataclass(slots=True)
-class _Router:
-    """A listening ROUTER socket.
-
-    The core identifies a client's connection by its *route*, which is ``prefix`` plus the routing id.
-    """
-
-    socket: ZmqSocket
-    prefix: bytes
-    encrypted: bool
+ROUTE_PREFIX = b"o"  # the core identifies a client's connection by its *route*: this plus the routing id
 
 
 class Listener:
     """Owns the listening sockets and checks which messages each client may send.
 
-    The local ROUTER listens in plaintext on 127.0.0.1, for peers in the same network namespace. The external
-    ROUTER uses CurveZMQ unless ``encryption`` is off. There is also a PUB socket if ``pub_port`` is set.
+    There is one ROUTER, also for the peers of this machine, and a PUB socket if ``pub_port`` is set. Both use
+    CurveZMQ unless ``encryption`` is off.
 
     Invalid frames are counted and dropped. A sender counts as an unknown peer until its ``Hello`` has been
     accepted. On encrypted connections, the claimed sender must own the key used in the handshake.
@@ -315,18 +306,17 @@ class Listener:
         self.on_join: Callable[[str, Identity], Message]
         # Called with the topic prefix, and 1 for a subscription or -1 for an unsubscription.
         self.on_subscribed: Callable[[bytes, int], None] = lambda prefix, change: None
-        # (router prefix, peer, instance) of each client whose ``Hello`` has been accepted.
-        self._greeted: set[tuple[bytes, str, str]] = set()
-        self._inbound: dict[str, list[tuple[_Router, str, bytes]]] = {}
-        """Peer -> its inbound control connections as (router, instance, routing id), newest last."""
+        # (peer, instance) of each client whose ``Hello`` has been accepted.
+        self._greeted: set[tuple[str, str]] = set()
+        self._inbound: dict[str, list[tuple[str, bytes]]] = {}
+        """Peer -> its inbound control connections as (instance, routing id), newest last."""
         # peers that are reached over their inbound connections
         self._return_links: dict[str, ReturnLink] = {}
         self._last_accepted_address = ""
         # client addresses that were already logged for expecting another key
         self._wrong_key_clients: set[str] = set()
-        self._local_router, self.local_port = self._listen(b"i", "127.0.0.1", 0)
         self.pub: ZmqSocket | None = None
-        self.pub_port = self.local_pub_port = 0
+        self.pub_port = 0
         if settings.pub_port:
             self._bind_pub(settings.pub_port)
         if not settings.encrypted:
@@ -336,35 +326,28 @@ class Listener:
                 settings.bind,
             )
         ports = [DEFAULT_PORT, 0] if settings.port is None else [settings.port]
-        self._external_router, self.port = self._listen(b"o", settings.bind, *ports)
+        self._router = self._new_server(zmq.ROUTER, ZAP_DOMAIN)
+        self._router.setsockopt(zmq.ROUTER_HANDOVER, 1)
+        self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)  # Sending to a disconnected client raises an error.
+        self.port = bind(self._router, settings.bind, "port", *ports)
+        sockets.watch_messages(self._router, self._on_message, routed=True)
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-        monitor = self._external_router.socket.get_monitor_socket(events)
+        monitor = self._router.get_monitor_socket(events)
         sockets.watch(monitor, lambda: self._drain_monitor(monitor))
 
-    def _listen(self, prefix: bytes, address: str, *ports: int) -> tuple[_Router, int]:
-        sock = apply_limits(self._sockets.context.socket(zmq.ROUTER), CONTROL_HWM)
-        sock.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        sock.setsockopt(zmq.ROUTER_MANDATORY, 1)  # Sending to a disconnected client raises an error.
-        router = _Router(sock, prefix, prefix == b"o" and self._settings.encrypted)
-        if router.encrypted:
-            self._encrypt(sock)
-        port = bind(sock, address, "port", *ports)
-        self._sockets.watch_messages(sock, partial(self._on_message, router), routed=True)
-        return router, port
-
-    def _encrypt(self, socket: ZmqSocket) -> None:
-        """Make subsequent binds of ``socket`` use CURVE and consult the allow-list."""
-        socket.setsockopt(zmq.CURVE_SERVER, 1)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, self._credentials.public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, self._credentials.secret)
-        socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
+    def _new_server(self, kind: int, domain: bytes) -> ZmqSocket:
+        """Create a socket that uses CURVE and consults the allow-list, unless encryption is off."""
+        socket = apply_limits(self._sockets.context.socket(kind), CONTROL_HWM)
+        if self._settings.encrypted:
+            socket.setsockopt(zmq.CURVE_SERVER, 1)
+            socket.setsockopt(zmq.CURVE_PUBLICKEY, self._credentials.public)
+            socket.setsockopt(zmq.CURVE_SECRETKEY, self._credentials.secret)
+            socket.setsockopt(zmq.ZAP_DOMAIN, domain)
+        return socket
 
     def _bind_pub(self, port: int) -> None:
-        pub = self.pub = apply_limits(self._sockets.context.socket(zmq.XPUB), CONTROL_HWM)
+        pub = self.pub = self._new_server(zmq.XPUB, PUB_DOMAIN)
         pub.setsockopt(zmq.XPUB_MANUAL, 1)
-        self.local_pub_port = bind(pub, "127.0.0.1", "pub_port", 0)  # bound before encryption is enabled
-        if self._settings.encrypted:
-            self._encrypt(pub)
         self.pub_port = bind(pub, self._settings.bind, "pub_port", port)
         self._sockets.watch(pub, lambda: self._drain_pub(pub))
 
@@ -403,21 +386,21 @@ class Listener:
         return False
 
     # ----------------------------------------------------------------- receiving
-    def _on_message(self, router: _Router, route: bytes, frames: list[zmq.Frame]) -> None:
+    def _on_message(self, route: bytes, frames: list[zmq.Frame]) -> None:
         peer, instance, valid = parse_route(route)
         if not valid or not frames:
             self._sockets.stats.strangers += 1
             return
-        if router.encrypted and not self._authorize(peer, route, frames):
+        if self._settings.encrypted and not self._authorize(peer, route, frames):
             return
         if peer in self._return_links:
             self._return_links[peer].register_lane(route, frames[0])
         head = frames[0].bytes
-        greeted = (router.prefix, peer, instance) in self._greeted
+        greeted = (peer, instance) in self._greeted
         if not greeted and head[:2] == codec.MAGIC and head[3:4] != bytes((Hello.KIND,)):
             self._sockets.stats.strangers += 1
         elif not self._frames.handle_data(peer, frames):
-            self._handle_control(router, peer, instance, route, frames)
+            self._handle_control(peer, instance, route, frames)
 
     def _authorize(self, peer: str, route: bytes, frames: list[zmq.Frame]) -> bool:
         """Return whether an encrypted client owns the peer id that it claims and is authorized.
@@ -432,7 +415,7 @@ class Listener:
         is_denied = key_owner(key) in authorization.denied
         if is_denied or key_owner(key) in authorization.withdrawn:
             text = DENIED_REMOTELY_TEXT if is_denied else WITHDRAWN_REMOTELY_TEXT
-            self._send_reply(self._external_router, route, Refuse(code="PeerUnreachable", text=text))
+            self._send_reply(route, Refuse(code="PeerUnreachable", text=text))
         elif key_owner(key) == peer and self._handle_join_request(route, key, frames):
             return False
         self._sockets.stats.strangers += 1
@@ -450,15 +433,13 @@ class Listener:
         else:
             assert isinstance(message, TokenJoin)
             answer = self.on_join(key, message.who)
-        self._send_reply(self._external_router, route, answer)
+        self._send_reply(route, answer)
         return True
 
-    def _handle_control(
-        self, router: _Router, peer: str, instance: str, route: bytes, frames: list[zmq.Frame]
-    ) -> None:
+    def _handle_control(self, peer: str, instance: str, route: bytes, frames: list[zmq.Frame]) -> None:
         def refuse(error: VersionMismatch) -> None:
             text = str(VersionMismatch(error.theirs, error.ours, f"peer {self._credentials.peer}"))
-            self._send_reply(router, route, Refuse(code="VersionMismatch", text=text))
+            self._send_reply(route, Refuse(code="VersionMismatch", text=text))
 
         message = self._frames.decode(peer, frames, refuse)
         if isinstance(message, Hello) and message.who.peer != peer:
@@ -466,14 +447,14 @@ class Listener:
         elif isinstance(message, REPLY_TYPES):
             self._frames.sink(LinkReceived(INBOUND_SCHEME + peer, message))
         elif message is not None:
-            self._frames.sink(Received(PeerId(peer), instance, router.prefix + route, message))
+            self._frames.sink(Received(PeerId(peer), instance, ROUTE_PREFIX + route, message))
 
     # ------------------------------------------------------------------ replying
-    def _send_reply(self, router: _Router, route: bytes, message: Message) -> None:
-        self._sockets.mark_dirty(router.socket)
+    def _send_reply(self, route: bytes, message: Message) -> None:
+        self._sockets.mark_dirty(self._router)
         try:
-            send_first_frame(router.socket, route, NOBLOCK_MORE)
-            router.socket.send(codec.encode(message), zmq.NOBLOCK)
+            send_first_frame(self._router, route, NOBLOCK_MORE)
+            self._router.send(codec.encode(message), zmq.NOBLOCK)
         except zmq.Again:
             self._sockets.stats.drops += 1
         except zmq.ZMQError:  # The client has disconnected.
@@ -481,43 +462,39 @@ class Listener:
 
     def reply(self, route: bytes, message: Message) -> None:
         """Reply on the connection ``route``. A ``Welcome`` also lets that client send other message types."""
-        router = self._local_router if route[:1] == self._local_router.prefix else self._external_router
         if isinstance(message, Welcome):
             peer, instance, valid = parse_route(route[1:])
             if valid:
                 # The peer's previous instance may still be running and must learn that it was replaced, so it
                 # stays accepted. Older instances are removed, which keeps the set bounded.
-                others = {row[2] for row in self._greeted if row[1] == peer} - {instance}
+                others = {row[1] for row in self._greeted if row[0] == peer} - {instance}
                 kept = instance, max(others, default="")
-                self._greeted = {row for row in self._greeted if row[1] != peer or row[2] in kept}
-                self._greeted.add((router.prefix, peer, instance))
-                new = router, instance, route[1:]
-                old = [row for row in self._inbound.get(peer, ()) if row[1] == instance and row != new]
+                self._greeted = {row for row in self._greeted if row[0] != peer or row[1] in kept}
+                self._greeted.add((peer, instance))
+                new = instance, route[1:]
+                old = [row for row in self._inbound.get(peer, ()) if row[0] == instance and row != new]
                 self._inbound[peer] = [*old[-MAX_OLDER_CONNECTIONS:], new]
-        self._send_reply(router, route[1:], message)
-
-    def is_authenticated(self, route: bytes) -> bool:
-        return self._external_router.encrypted and route[:1] == self._external_router.prefix
+        self._send_reply(route[1:], message)
 
     def is_authorized(self, peer: PeerId, instance: str) -> bool:
-        """Return whether a process on another machine has been welcomed, and is still authorized."""
+        """Return whether another peer has been welcomed, and is still authorized."""
         grant = self.allow_list.authorization.grants.get(peer)
-        is_greeted = (self._external_router.prefix, peer, instance) in self._greeted
+        is_greeted = (peer, instance) in self._greeted
         return is_greeted and grant is not None and self.allow_list.is_authorized(grant.key)
 
     def return_link(self, peer: str) -> ReturnLink | None:
         """Create a link to ``peer`` over its newest inbound connection, or return None if it has none."""
         if peer not in self._inbound:
             return None
-        router, instance, route = self._inbound[peer][-1]
+        instance, route = self._inbound[peer][-1]
         link = self._return_links[peer] = ReturnLink(
             INBOUND_SCHEME + peer,
             peer,
             instance,
-            router.socket,
+            self._router,
             route,
             self._settings.lanes,
-            router.encrypted,
+            self._settings.encrypted,
         )
         return link
 
@@ -527,13 +504,11 @@ class Listener:
         Returns False if there is no other. A peer that dialed several addresses concurrently may have closed
         its newest connection and kept an older one.
         """
-        remaining = [row for row in self._inbound.pop(link.peer, ()) if row[2] != link.route]
+        remaining = [row for row in self._inbound.pop(link.peer, ()) if row[1] != link.route]
         if not remaining:
             return False
         self._inbound[link.peer] = remaining
-        router, link.instance, link.route = remaining[-1]
-        link.router = router.socket
-        link.encrypted = router.encrypted
+        link.instance, link.route = remaining[-1]
         link.close()
         return True
 

@@ -68,7 +68,7 @@ class PeerNetwork:
             effects.Publish: lambda effect: transport.publish(effect.message, effect.peers),
             effects.Dial: lambda effect: transport.dial(effect.endpoint, effect.key),
             effects.Attach: lambda effect: transport.attach(
-                effect.peer, effect.endpoint, effect.pub_endpoint, bulk=effect.bulk
+                effect.peer, effect.endpoint, effect.pub_port, bulk=effect.bulk
             ),
             effects.ReplyOn: self._reply,
             effects.Hangup: lambda effect: transport.hangup(effect.endpoint),
@@ -105,7 +105,8 @@ class PeerNetwork:
 
     def _on_peer_down(self, effect: events.PeerDown) -> None:
         self.transport.relay.on_peer_down(effect.peer)
-        log.warning("Peer %s is down: %s", self.name_of(effect.peer), effect.reason)
+        level = logging.INFO if effect.graceful else logging.WARNING
+        log.log(level, "Peer %s is down: %s", self.name_of(effect.peer), effect.reason)
         for listener in self.on_link_change:
             listener(effect)
 
@@ -164,9 +165,10 @@ class PeerNetwork:
         if self.fast_link.compresses and is_remote and header.size >= MIN_FAST_LINK_CHUNK_BYTES:
             return True
         rate = self.core.me.uplink or self.core.measured_uplink
-        if link is not None and link.encrypted and is_loopback(host):  # the kernel cannot measure a tunnel
-            contact = self.core.peers.contacts.get(peer)
-            return is_slow_link(self.core.me.uplink, contact.rtt.minimum if contact else 0.0)
+        contact = self.core.peers.contacts.get(peer)
+        if contact is not None and is_loopback(host) and not contact.is_on_machine_of(self.core.me):
+            # The kernel cannot measure a tunnel.
+            return is_slow_link(self.core.me.uplink, contact.rtt.minimum)
         return is_slow_link(rate, self.uplink.rtt_s.get(host, 0.0), lossy=bool(self.uplink.lossy_hosts))
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:

@@ -14,6 +14,7 @@ import zmq
 from frogzmq.base.platform import polling, tcp
 from frogzmq.base.platform.processes import trim_heap
 from frogzmq.base.types import PeerId, Role
+from frogzmq.errors import WireError
 from frogzmq.fabric.addresses import tcp_endpoint
 from frogzmq.fabric.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of
 from frogzmq.fabric.core.connections.flow_control import cost_of
@@ -62,6 +63,7 @@ AnyLink: TypeAlias = Link | ReturnLink
 # A "route" identifies the connection on which a message arrived, so that the core can reply on it. For an
 # outbound link, it is this prefix plus the endpoint.
 LINK_ROUTE_PREFIX = b"l"
+NO_KEY_TEXT = "this machine uses encryption, but that peer does not, or its address lacks /KEY"
 
 
 class Transport:
@@ -135,6 +137,8 @@ class Transport:
         self.hangup(endpoint)
         if endpoint.startswith(INBOUND_SCHEME):
             self._open_return_link(endpoint)
+        elif self.settings.encrypted and not key:  # any process that listens there could pose as the peer
+            self.frames.sink(LinkDown(endpoint, NO_KEY_TEXT))
         elif endpoint.startswith(RELAY_SCHEME):
             self._connect(endpoint, key, self.relay.open(endpoint))
         elif host_name(endpoint):
@@ -210,7 +214,7 @@ class Transport:
         if self._num_closed_links % TRIM_EVERY_N_LINKS == 0:
             trim_heap()
 
-    def attach(self, peer: str, endpoint: str, pub_endpoint: str, *, bulk: bool = True) -> None:
+    def attach(self, peer: str, endpoint: str, pub_port: int, *, bulk: bool = True) -> None:
         """Use the link to ``endpoint`` for all traffic to ``peer``, and subscribe to its announcements.
 
         If ``bulk`` is true, the link's lanes for chunks are opened as well.
@@ -224,21 +228,15 @@ class Transport:
             return
         if bulk:
             link.open_lanes()
-        if pub_endpoint:
-            try:
-                sub = link.subscribe(pub_endpoint)
-            except zmq.ZMQError as error:  # not fatal, because nothing depends on announcements
-                log.warning(
-                    "Cannot subscribe to the announcements of %s at %s: %s",
-                    peer,
-                    pub_endpoint,
-                    error.strerror,
-                )
-            else:
-                if sub is not None:
-                    self.sockets.watch_messages(
-                        sub, lambda frame, more: self._on_announcement(peer, link, [frame, *more])
-                    )
+        try:
+            sub = link.subscribe(pub_port) if pub_port else None
+        except zmq.ZMQError as error:  # not fatal, because nothing depends on announcements
+            log.warning("Cannot subscribe to port %d of %s: %s", pub_port, peer, error.strerror)
+            return
+        if sub is not None:
+            self.sockets.watch_messages(
+                sub, lambda frame, more: self._on_announcement(peer, link, [frame, *more])
+            )
 
     def open_lanes(self, peer: str) -> None:
         """Open the lanes to a peer that was attached without them."""
@@ -269,11 +267,13 @@ class Transport:
         message = self.frames.decode(link.endpoint, frames)
         if isinstance(message, Welcome):
             identity = message.who
-            if not link.key or key_owner(link.key) == identity.peer:
-                link.peer = identity.peer
-                link.instance = identity.instance
-                if link.key and self.aes_port.port:
-                    self.aes_sender.add_link(link.endpoint, link.address, message)
+            if link.key and key_owner(link.key) != identity.peer:
+                self.frames.rejected(link.endpoint, WireError("The Welcome claims another peer id."))
+                return
+            link.peer = identity.peer
+            link.instance = identity.instance
+            if link.key and self.aes_port.port:
+                self.aes_sender.add_link(link.endpoint, link.address, message)
         if isinstance(message, REPLY_TYPES):
             self.frames.sink(LinkReceived(link.endpoint, message))
         elif message is not None and link.peer:
@@ -363,19 +363,12 @@ class Transport:
             self.send_link(route[1:].decode(), message)
             return
         peer, instance, _ = parse_route(route[1:])
-        if isinstance(message, Welcome) and self.aes_port.port and self.listener.is_authenticated(route):
+        if isinstance(message, Welcome) and self.aes_port.port:
             message = Welcome(who=message.who, link_key=self.aes_port.link_key(PeerId(peer), instance))
         self.listener.reply(route, message)
         return_endpoint = INBOUND_SCHEME + peer
         if isinstance(message, Welcome) and return_endpoint in self.links:
             self.dial(return_endpoint, "")  # The peer has reconnected, so data in flight to it is lost.
-
-    def is_authenticated(self, route: bytes) -> bool:
-        """Return whether the sender on ``route`` has proved its key in a CurveZMQ handshake."""
-        if route[:1] == LINK_ROUTE_PREFIX:
-            link = self.links.get(route[1:].decode())
-            return isinstance(link, Link) and link.encrypted
-        return self.listener.is_authenticated(route)
 
     def publish(self, message: Message, peers: Iterable[str]) -> None:
         """Broadcast an announcement to ``peers``, or on the PUB socket. Delivery is not guaranteed."""
@@ -509,6 +502,6 @@ class Transport:
         return "" if tcp_endpoint(host, self.listener.port) in self.own_endpoints else host
 
     def local_port(self) -> tuple[str, int]:
-        """Return the (host, port) at which this process can connect to its own external listener."""
+        """Return the (host, port) at which the processes of this machine reach the listener."""
         host = self.settings.bind.strip("[]")
         return {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), self.listener.port

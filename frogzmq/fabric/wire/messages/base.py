@@ -65,11 +65,8 @@ class Identity(WireModel):
     name: Name  #: Display name: the machine's host name, unless its configuration sets another.
     endpoints: Endpoints
     """``tcp://ip:port`` addresses for other machines, best first. Never a loopback address."""
-    local_endpoint: Endpoint = ""  #: ``tcp://127.0.0.1:port`` for peers in the same network namespace.
-    pub_endpoints: Endpoints = []
-    """Addresses of the optional PUB socket that publishes ``Have`` messages, in the order of ``endpoints``,
-    followed by the local address.
-    """
+    local_endpoint: Endpoint = ""  #: The address for peers in the same network namespace, usually loopback.
+    pub_port: Annotated[int, Field(ge=0, lt=1 << 16)] = 0  #: Publishes ``Have`` messages, unless it is 0.
     key: Name = ""  #: CurveZMQ public key in Z85 encoding; empty if encryption is off.
     netns: Name = ""  #: Boot ID and network namespace. Equal on peers that share a loopback interface.
     python: Name = ""  #: Python version.

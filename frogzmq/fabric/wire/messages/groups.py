@@ -119,7 +119,7 @@ class JoinGroup(WireModel):
     options: GroupOptions
     members: Annotated[list[Member], Field(max_length=limits.GROUP_RANKS)]
     authorizes: bool = True
-    """Whether the members' machines may connect from now on. Those of a team are authorized already."""
+    """Whether the members' machines may connect during the group. Those of a team are authorized already."""
 
 
 class LocalNote(RankJson):

@@ -114,6 +114,8 @@ StallTimeout = Annotated[float, Field(ge=0)]
 class RefreshStore(RankJson):
     """Asks the peer to read its store's entries now, and to gossip them."""
 
+    content: HexDigest | None = None  #: What the process shares with the other machines of its job.
+
 
 class StoreRefreshed(RankJson):
     """Reply to ``RefreshStore``."""

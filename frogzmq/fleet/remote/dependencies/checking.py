@@ -10,6 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from frogzmq.base.files import decode
+from frogzmq.base.platform.shell import quote
 from frogzmq.fabric.wire.launch import EditableProject, LocalEnvironment
 from frogzmq.fleet.remote.dependencies import editables, reader, syntax
 from frogzmq.fleet.remote.dependencies.installed import Installed, Package
@@ -81,7 +83,7 @@ def check_dependencies(
     if settings and not is_shipped(name := settings.relative_to(root).as_posix()):
         report(
             f"warning: {name} is not shipped, so the workers do not use its package indexes and other "
-            f"settings. To use them, add --share {shlex.quote(name)}."
+            f"settings. To use them, add --share {quote(name)}."
         )
     _report_unread(root, reader.search_path(root, script), wanted, report)
     for file in dict.fromkeys(path for path in wanted.files if path.name == "pyproject.toml"):
@@ -120,7 +122,7 @@ def _editables(
         if directory in root.parents:
             report(
                 f"warning: {package.name} is installed from {directory}, but only the working directory is "
-                f"shipped. If the script imports it, run the command in {shlex.quote(str(directory))}."
+                f"shipped. If the script imports it, run the command in {quote(directory)}."
             )
         if not directory.is_relative_to(root):
             continue
@@ -180,7 +182,7 @@ def _remedy(directory: Path, name: str) -> str:
     text = ""
     if (directory / name).is_file():
         with suppress(OSError), (directory / name).open("rb") as file:
-            text = file.read(MAX_INSPECTED_BYTES).decode("utf-8", "replace")
+            text = decode(file.read(MAX_INSPECTED_BYTES), lenient=True)
     for pattern, content, remedy in _DECLARATIONS:
         if text and re.fullmatch(pattern, name, re.IGNORECASE) and re.search(content, text, re.MULTILINE):
             return remedy

@@ -14,6 +14,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from frogzmq.base.files import decode, read_limited
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import EditableProject
 from frogzmq.fleet.remote.dependencies.syntax import pyproject, strings, table, tables
@@ -33,8 +34,8 @@ def name_of(directory: Path) -> str:
         if name := table(document, "project").get("name") or table(document, "tool", "poetry").get("name"):
             return canonicalize_name(str(name))
     for file, pattern in _SETUP_NAMES.items():
-        with suppress(OSError):
-            if match := pattern.search((directory / file).read_text("utf-8", "replace")):
+        with suppress(ConfigError):
+            if match := pattern.search(decode(read_limited(directory / file, "metadata"), lenient=True)):
                 return canonicalize_name(match[1])
     return ""
 

@@ -20,7 +20,7 @@ from packaging.markers import Marker
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from frogzmq.base.files import decode, explain_os_errors, read_toml
+from frogzmq.base.files import MAX_NESTING, decode, read_limited, read_toml
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import LocalEnvironment
 from frogzmq.fleet.remote.dependencies import projects, syntax
@@ -62,14 +62,6 @@ def read(root: Path, script: Path | None, local: LocalEnvironment | None = None)
     return reader.result
 
 
-@contextmanager
-def _reporting(place: str) -> Iterator[None]:
-    try:
-        yield
-    except (ValueError, TypeError, NotImplementedError) as error:
-        raise ConfigError(f"{place}: {str(error).rstrip('.')}.") from None
-
-
 class _Reader:
     """Reads the files of one job, and collects their requirements in ``result``."""
 
@@ -82,6 +74,22 @@ class _Reader:
         self._local_projects = {projects.name_of(path): path for path in reversed(directories)}
         self._local_projects |= {project.name: path for path, project in self._installed.items()}
         self._seen: set[object] = set()  # files and extras may include each other
+        self._depth = 0
+
+    @contextmanager
+    def _reporting(self, place: str) -> Iterator[None]:
+        """Name ``place`` in errors. Each included file, project or extra nests one more of these blocks."""
+        self._depth += 1
+        try:
+            if self._depth > MAX_NESTING:
+                raise RecursionError
+            yield
+        except RecursionError:  # also from the parentheses of a marker
+            raise ConfigError(f"{place}: Requirements are nested deeper than {MAX_NESTING} levels.") from None
+        except (ValueError, TypeError, NotImplementedError) as error:
+            raise ConfigError(f"{place}: {str(error).rstrip('.')}.") from None
+        finally:
+            self._depth -= 1
 
     def _relative(self, path: Path) -> str:
         return path.relative_to(self._root).as_posix()
@@ -95,7 +103,7 @@ class _Reader:
         """Read inline script metadata. Returns whether the script has any."""
         if not script.is_relative_to(self._root):
             return False
-        with _reporting(f"Invalid inline metadata in {self._relative(script)}"):
+        with self._reporting(f"Invalid inline metadata in {self._relative(script)}"):
             metadata = syntax.script_metadata(script)
             if metadata is None:
                 return False
@@ -121,7 +129,7 @@ class _Reader:
         for index, directory in enumerate(self._directories):
             if "project" in pyproject(directory):
                 self.result.source = self._relative(directory / "pyproject.toml")
-                with _reporting(self.result.source):
+                with self._reporting(self.result.source):
                     workspace = self._workspace(directory)
                 self._read_settings([workspace] if workspace else self._directories[index:])
                 self._read_project(Dependency("", location=directory, is_editable=True))
@@ -132,10 +140,10 @@ class _Reader:
         if not self._first_visit(path, constraints):
             return
         self.result.files.append(path)
-        with explain_os_errors(f"Cannot read {self._relative(path)}", path), _reporting(self._relative(path)):
-            text = decode(path.read_bytes())
+        with self._reporting(self._relative(path)):
+            text = decode(read_limited(path, "requirements"))
         for number, line in syntax.logical_lines(text):
-            with _reporting(f"{self._relative(path)}, line {number}"):
+            with self._reporting(f"{self._relative(path)}, line {number}"):
                 for option, value in syntax.parse_line(line):
                     self._read_option(option, value, path.parent, constraints)
 
@@ -176,7 +184,7 @@ class _Reader:
         for directory in directories:
             has_file = (directory / "uv.toml").is_file()
             path = directory / ("uv.toml" if has_file else "pyproject.toml")
-            with _reporting(self._relative(path)):
+            with self._reporting(self._relative(path)):
                 try:
                     own = table(pyproject(directory), "tool", "uv")
                 except ConfigError:  # uv skips it too
@@ -239,7 +247,7 @@ class _Reader:
             sources = {canonicalize_name(k): v for k, v in table(document, "tool", "uv", "sources").items()}
             choices = [] if item.location else tables(sources, item.name)  # type: ignore[arg-type]
             for source in choices:
-                if "group" in source or canonicalize_name(source.get("extra", extra)) != extra:
+                if "group" in source or canonicalize_name(str(source.get("extra", extra))) != extra:
                     continue
                 markers = (Marker(str(source["marker"])),) if "marker" in source else ()
                 sourced = self._from_source(item, source, base, documents)
@@ -277,7 +285,7 @@ class _Reader:
         """Add the dependencies of a source directory, and either import it in place or have it built."""
         directory = Path(project.location)
         document = pyproject(directory)
-        with _reporting(self._relative(directory / "pyproject.toml")):
+        with self._reporting(self._relative(directory / "pyproject.toml")):
             name = projects.name_of(directory) if "project" in document else project.name
             project = project._replace(name=name, specifier=SpecifierSet(), hashes=())
             if document:

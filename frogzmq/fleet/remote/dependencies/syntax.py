@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -12,15 +13,15 @@ from packaging.markers import Marker
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from frogzmq.base.compat import tomllib
-from frogzmq.base.files import read_toml
+from frogzmq.base.files import MAX_SCRIPT_BYTES, MAX_TOML_BYTES, decode, parse_toml, read_limited, read_toml
 from frogzmq.fleet.remote.dependencies.requirements import Dependency
 
+MAX_LOCATION_CHARS = 4096
 _SCRIPT_BLOCK = re.compile(r"^# /// script[ \t]*\n((?:#(?: .*)?\n)*)# ///[ \t]*$", re.MULTILINE)
 _OPTION = re.compile(r"(--[\w-]+|-\w)[ \t=]*(.*)")
 # A line is split before each option, unless that is quoted. Unlike in pip, a path may have unquoted spaces.
 _PART = re.compile(r"""(?:"[^"]*"|'[^']*'|(?!\s-(?:-\w|[rcefi])).)+""")
-_HASH = re.compile(r"\s+--hash[=\s]\s*(\S+)")
+_HASH = re.compile(r"(?<!\s)\s+--hash[=\s]\s*(\S+)")
 _URL = re.compile(r"[a-zA-Z][\w+.-]+://|\$\{|git\+")
 _LOCATION = re.compile(r"(?:([\w.-]+)\s*(?:\[([^\]]*)\])?\s*@\s*)?(.+?)(?:\[([^\]]*)\])?\s*(?:;\s*(.+))?")
 _FROZEN_EDITABLE = re.compile(r"(?m)^# Editable .*\(([\w.-]+)==.*\)\s*\n((?:#.*\n)*)-e (?!\S+ @)")
@@ -97,13 +98,15 @@ def parse_requirement(line: str) -> Dependency:
 
 
 def parse_location(line: str) -> Dependency:
+    if len(line) > MAX_LOCATION_CHARS:
+        raise ValueError(f"The path or URL is longer than the limit of {MAX_LOCATION_CHARS:,} characters")
     match = _LOCATION.fullmatch(line)
     if match is None:
         raise ValueError(f"{line!r} is not a path or a URL")
     name, target = match[1] or "", match[3]
     if not name and (egg := re.search(r"[#&]egg=([\w.-]+)", target)):
         name = egg[1]
-    if not name and (archive := re.search(r"([^/\\]+?)-\d[^/\\]*\.(whl|tar\.gz)(#.*)?$", target)):
+    if not name and (archive := re.search(r"(?<![^/\\])([^/\\]+?)-\d[^/\\]*\.(whl|tar\.gz)(#.*)?$", target)):
         name = archive[1] if archive[2] == "whl" or not is_remote(target) else ""
     extras = frozenset(re.findall(r"[\w.-]+", match[2] or match[4] or ""))
     markers = (Marker(match[5]),) if match[5] else ()
@@ -116,16 +119,16 @@ def is_remote(location: str) -> bool:
 
 def script_metadata(script: Path) -> dict[str, Any] | None:
     """Return a script's inline metadata (PEP 723), if it has any."""
-    try:
-        text = script.read_bytes().decode("utf-8-sig", "replace").replace("\r\n", "\n")
-    except OSError:  # the launcher reports a missing script
+    if not os.path.isfile(script):  # the launcher reports a missing script
         return None
-    if not re.search(r"^# /// script[ \t]*$", text, re.MULTILINE):
+    text = decode(read_limited(script, "script", MAX_SCRIPT_BYTES), lenient=True).replace("\r\n", "\n")
+    start = re.search(r"^# /// script[ \t]*$", text, re.MULTILINE)
+    if start is None:
         return None
-    blocks = _SCRIPT_BLOCK.findall(text)
+    blocks = _SCRIPT_BLOCK.findall(text, start.start(), start.start() + MAX_TOML_BYTES)
     if len(blocks) != 1:
         raise ValueError("there must be one block of comment lines from '# /// script' to '# ///'")
-    return dict(tomllib.loads(re.sub(r"(?m)^# ?", "", blocks[0])))
+    return parse_toml(re.sub(r"(?m)^# ?", "", blocks[0]), script)
 
 
 def pyproject(directory: Path) -> dict[str, Any]:

@@ -48,6 +48,7 @@ class Cluster:
         self.keys = keys
         self.records = Records(state_dir(calls.directory))
         self.history = History(state_dir(calls.directory))
+        self._allowing = state_dir(calls.directory) / "allowed-by"  # an empty file for each such machine
         self._channel = WorkerChannel(calls, keys)
         self._unanswered: set[Machine] = set()  # the machines that did not answer their latest request
         self.list_machines = list_machines
@@ -75,9 +76,20 @@ class Cluster:
         """Return a worker's status, or why there is none."""
         try:
             with self._noting_answer(machine):
-                return read_status(self._channel, machine.key, REQUEST_TIMEOUT_S, only)
+                status = read_status(self._channel, machine.key, REQUEST_TIMEOUT_S, only)
         except FrogError as error:
+            if not Absence.of(error).is_unreachable:
+                with suppress(OSError):
+                    (self._allowing / machine.peer).unlink()
             return Absence.of(error)
+        with suppress(OSError):
+            self._allowing.mkdir(exist_ok=True)
+            (self._allowing / machine.peer).touch()
+        return status
+
+    def is_allowed_by(self, machine: Machine) -> bool:
+        """Return whether a machine ran a worker that allows this one, when it last answered any command."""
+        return (self._allowing / machine.peer).exists()
 
     @contextmanager
     def watch_offline(self, machines: Collection[Machine]) -> Iterator[threading.Event]:

@@ -11,7 +11,7 @@ from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.client.machines import NamedMachine, find_machine, list_machines
 from frogzmq.fabric.client.peer_query import read_snapshot
 from frogzmq.fabric.config import locate_runtime_dir, state_dir
-from frogzmq.fabric.core.connections.authorization import Source
+from frogzmq.fabric.core.connections.authorization import JOB_SOURCES, Source
 from frogzmq.fabric.keys.keys import load_or_create
 from frogzmq.fabric.ssh.logins import read_logins
 from frogzmq.fabric.wire.reports import printable
@@ -65,12 +65,12 @@ def find_machines(cluster: Cluster, text: str) -> list[Machine]:
 
 
 def _is_addressable(machine: NamedMachine) -> bool:
-    """Return whether a machine may receive jobs. Guests must not see a job's code and variables."""
+    """Return whether a machine may receive jobs. Guests and partners must not see a job's code."""
     if machine.is_local:
         return True
     if machine.host is not None:
         return machine.host.trusted
-    return bool(machine.key) and machine.status.authorized_by not in (Source.INVITATION, Source.LAUNCHER)
+    return bool(machine.key) and machine.status.authorized_by not in (Source.INVITATION, *JOB_SOURCES)
 
 
 def _as_machine(machine: NamedMachine, own_key: str) -> Machine:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.recipes import identify_command
@@ -29,7 +30,7 @@ from frogzmq.fleet.remote.launcher.placement import Sizes
 from frogzmq.fleet.remote.launcher.preflight import Report
 from frogzmq.fleet.remote.launcher.sources import module_files
 from frogzmq.fleet.remote.launcher.stored_runs import is_unneeded
-from frogzmq.fleet.remote.names import join_names, quote
+from frogzmq.fleet.remote.names import join_names
 
 MAX_KEPT_SOURCES = 500_000  # Larger shares are listed again when they are added, which bounds the memory.
 
@@ -107,8 +108,7 @@ class Contents:
     output_paths: Sequence[str]  # as in ``SweepOutputs.all``
     outputs: dict[int, ShippedOutput]  # by the line of a sweep; 0 for any other job
     env: dict[str, str]
-    ignored: str  # sentences about the paths that ignore rules leave out; empty if there are none
-    ignored_paths: list[str]  # the outermost ones
+    ignored_paths: list[str]  # the outermost ones, and the credentials
     elastic_api: str  # a clause that names the elastic API that the script uses; empty if it uses none
     local_environment: LocalEnvironment | None = None
 
@@ -160,7 +160,7 @@ def check_contents(
     shipped = Shipped(root, selection, dict(shares), outputs.all)
     entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
     report_local_indexes(root, wanted, env, variables, report)
-    lister = _Lister(here.store, root, {share.name for share in named}, report)
+    lister = _Lister(here.store, root, [share.path for share in named], report)
     found = lister.project(shipped, selection)
     results = {number: lister.output(own, request.script) for number, own in outputs.shipped.items()}
     _check_store(here.store, found, sum(own.size for own in results.values()))
@@ -171,12 +171,13 @@ def check_contents(
         preflight.check_options(request.arguments, report)
     preflight.check_arguments(request.arguments, shipped, report)
     preflight.check_variables(variables, env, shipped, report)
-    preflight.check_links(selection.skipped_links, report)
     preflight.check_size(found, report)
     if sweep:
         refuse_fixed_names(root, shipped, entry_points, search_path)
     listed = [lister.share(share) for share in shares]
+    preflight.report_left_out(root, selection, lister.withheld, report)
     models = [huggingface.locate(name.removeprefix(huggingface.PREFIX), env, report) for name in model_names]
+    scopes = [(model.name, Scope(os.path.realpath(model.root), model.files)) for model in models]
     return Contents(
         root=root,
         project=found,
@@ -184,13 +185,12 @@ def check_contents(
         script=script_file or request.script,
         search_path=search_path,
         shares=listed,
-        models=[lister.model(model.name, model.root, model.files) for model in models],
+        models=[lister.shared(name, scope) for name, scope in scopes],
         output=output,
         output_paths=outputs.all,
         outputs=results,
         env=variables,
-        ignored=preflight.describe_ignored(selection.ignored, shipped),
-        ignored_paths=selection.ignored,
+        ignored_paths=[*selection.ignored, *selection.credentials],
         elastic_api=find_elastic_api(root, shipped, entry_points, search_path),
         local_environment=local,
     )
@@ -259,34 +259,35 @@ def _check_store(store: Store, found: Scan, output_bytes: int) -> None:
 class _Lister:
     """Lists the parts of a launch, which checks their limits. The ``named`` paths were given to --share."""
 
-    def __init__(self, store: Store, root: Path, named: set[str], report: Report) -> None:
+    def __init__(self, store: Store, root: Path, named: list[Path], report: Report) -> None:
         self._store = store
         self._root = root
-        self._named = named
+        self._named = {os.path.join(os.path.realpath(path.parent), path.name) for path in named}
         self._report = report
         self._kept_sources = 0
+        self.withheld: set[str] = set()  # the credentials in the outputs and the shared directories
 
     def _scan(self, scope: Scope) -> Scan:
-        return scan(scope, self._store.private_dirs, lambda text: self._report(f"warning: {text}"))
+        found = scan(scope, self._store.private_dirs, lambda text: self._report(f"warning: {text}"))
+        self.withheld |= {relative_to(self._root, path) or path for path in found.withheld}
+        return found
 
     def project(self, shipped: Shipped, selection: project.Selection) -> Scan:
         """List the selected paths, and the existing parents of the outputs, even if those are ignored."""
         parents = {parent.as_posix() for output in shipped.outputs for parent in Path(output).parents[:-1]}
-        directories = [*selection.directories, *(path for path in parents if (self._root / path).is_dir())]
+        existing = [path for path in parents if os.path.isdir(self._root / path)]
+        directories = [*selection.directories, *existing]
         apart = (*shipped.shares, *selection.links)
         paths = [path for path in directories if not any(is_within(path, name) for name in apart)]
-        found = self._scan(Scope(os.fspath(self._root), [*paths, *selection.files]))
-        preflight.check_credentials(found, "", self._named, self._report)
-        return found
+        return self._scan(Scope(os.fspath(self._root), [*paths, *selection.files]))
 
     def output(self, output: Output, script: str) -> ShippedOutput:
-        if (self._root / output.local).exists():
+        if os.path.exists(self._root / output.local):
             found = self._results(output.local, identify_command(script, output.arguments))
-            preflight.check_credentials(found, output.local, self._named, self._report)
             return ShippedOutput(output.local, found)
         # A new line of a sweep finds the common directory empty, unless the other lines have written files.
         common = self._root / output.name
-        if common.is_dir() and not _has_files_of_lines(common):
+        if os.path.isdir(common) and not _has_files_of_lines(common):
             return ShippedOutput(output.local, self._scan(Scope(os.path.realpath(common), only=())))
         return ShippedOutput(output.local)
 
@@ -297,12 +298,11 @@ class _Lister:
         def excludes(path: str, entry: os.DirEntry[str]) -> bool:
             if project.is_left_out(entry) or (entry.name == "chunks" and is_unneeded(Path(entry), command)):
                 return True
-            is_outer = entry.is_symlink() and inner_target(directory, path) is None
-            if is_outer:
+            if is_outer := entry.is_symlink() and inner_target(directory, path) is None:
                 outer.append(f"{output}/{path}")
             return is_outer
 
-        found = self._scan(Scope(directory, excludes=excludes, keeps_links=True))
+        found = self._scan(Scope(directory, excludes=excludes, keeps_links=True, credentials=()))
         if outer:
             self._report(
                 "warning: These symbolic links are not shipped, because they are absolute or lead out of "
@@ -311,16 +311,11 @@ class _Lister:
         return found
 
     def share(self, share: _Share) -> SharedPath:
-        root = os.path.realpath(share.path)
-        scope = Scope(root, excludes=lambda _, entry: project.is_left_out(entry), keeps_links=True)
+        scope = Scope(os.path.realpath(share.path), excludes=lambda _, entry: project.is_left_out(entry))
+        return self.shared(share.name, scope._replace(keeps_links=True, credentials=self._named))
+
+    def shared(self, name: str, scope: Scope) -> SharedPath:
         found = self._scan(scope)
-        preflight.check_credentials(found, share.name, self._named, self._report)
-        return self._shared(share.name, found)
-
-    def model(self, name: str, root: Path, files: list[str] | None) -> SharedPath:
-        return self._shared(name, self._scan(Scope(os.path.realpath(root), files)))
-
-    def _shared(self, name: str, found: Scan) -> SharedPath:
         if self._kept_sources + len(found.sources) > MAX_KEPT_SOURCES:
             return SharedPath(name, found.scope, found.size, None)
         self._kept_sources += len(found.sources)
@@ -360,8 +355,7 @@ def output_path(root: Path, text: str) -> str:
         raise ConfigError(
             f"--output {text}: The results could not be stored, because {existing} is read-only."
         )
-    is_reserved = any(project.is_never_shipped(n) or project.is_own_directory(n) for n in output.split("/"))
-    if is_reserved or project.is_environment(root / output):
+    if any(map(project.is_never_shipped, output.split("/"))) or project.is_environment(root / output):
         raise ConfigError(f"--output {text}: This path is never shipped. Choose another one.")
     return output
 
@@ -372,9 +366,9 @@ def _shares(root: Path, texts: list[str], outputs: Sequence[str], report: Report
         relative = relative_to(root, os.path.expanduser(text))
         path = Path(os.path.normpath(root / (relative or os.path.expanduser(text))))
         name = relative or path.name
-        if not path.is_file() and not path.is_dir():
+        if not os.path.isfile(path) and not os.path.isdir(path):
             may_be_model = text.count("/") == 1 and text[0].isalnum() and text[-1] != "/"
-            hint = f" For a Hugging Face model, write hf:{text}." if may_be_model else ""
+            hint = f" For a Hugging Face model, write {quote(f'hf:{text}')}." if may_be_model else ""
             raise ConfigError(f"--share {text}: There is no such file or directory.{hint}")
         if root.is_relative_to(path.resolve()):
             raise ConfigError(
@@ -382,16 +376,13 @@ def _shares(root: Path, texts: list[str], outputs: Sequence[str], report: Report
                 "directory, which is shipped anyway. Name the data directory itself."
             )
         if project.is_never_shipped(path.name) or project.is_environment(path):
-            raise ConfigError(
-                f"--share {text}: .git, .env files and virtual environments are never shipped. Pass "
-                "variables with --env NAME, and list dependencies in requirements.txt."
-            )
+            raise ConfigError(f"--share {text}: .git, caches and virtual environments are never shipped.")
         if problem := path_problem(name):
             raise ConfigError(f"--share {text}: This path cannot be shared, because {problem}.")
         if output := next((other for other in outputs if overlap(name, other)), ""):
             raise ConfigError(
-                f"--share {text} overlaps --output {output}. The output directory is shipped anyway. Keep "
-                "the inputs and the results in separate directories."
+                f"--share {text} overlaps --output {output}. The output directory is shipped anyway, except "
+                "for credentials. Keep the inputs outside of it."
             )
         if relative is None:
             report(f"{text} is outside the working directory. The script finds it as ./{name}.")
@@ -426,10 +417,10 @@ def _entry_points(request: CommandLine, shipped: Shipped) -> list[str]:
             for directory in (".", "src")
             for path in module_files(f"{request.script}.__main__", PurePosixPath(directory))
         ]
-        paths = [path for path in candidates if (root / path).is_file()]
+        paths = [path for path in candidates if os.path.isfile(root / path)]
     else:
         script = relative_to(root, request.script)
-        if not (root / request.script).is_file():
+        if not os.path.isfile(root / request.script):
             raise ConfigError(
                 f"The script {request.script} does not exist, or is not a file. Name the script without "
                 "`python`, and separate machines with commas, as in `frogzmq run --on a,b train.py`."

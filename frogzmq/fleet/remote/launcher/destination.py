@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from frogzmq.base.credentials import is_credential
 from frogzmq.base.platform import files
 from frogzmq.base.text import plural
 from frogzmq.fabric.store.importing import absolute_path
@@ -193,7 +194,9 @@ class Destination:
         """Keep the results of ``job``, if the merge would replace some that are not in its ``base``."""
         unseen = []
         for path, file in self.delivered.items():
-            if not _has(base, path, file) and not any(map(is_never_shipped, path.split("/"))):
+            if _has(base, path, file) or any(map(is_never_shipped, path.split("/"))):
+                continue
+            if not is_credential(absolute_path(self._top, path)):  # which no base has
                 unseen.append(path)
         if {*merge.deletions, *(choice.path for choice in merge.writes)}.isdisjoint(unseen):
             return

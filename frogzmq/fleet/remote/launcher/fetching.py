@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.client.downloads import use_content
@@ -36,7 +37,7 @@ from frogzmq.fleet.remote.launcher.other_files import OtherFilesDelivery, has_re
 from frogzmq.fleet.remote.launcher.paths import overlap
 from frogzmq.fleet.remote.launcher.records import AwaitedRecord, Records
 from frogzmq.fleet.remote.launcher.results import Delivery, Offer, display_name
-from frogzmq.fleet.remote.names import join_names, quote, quote_job
+from frogzmq.fleet.remote.names import join_names, quote_job
 from frogzmq.fleet.remote.snapshots import Snapshot
 
 POLL_S = 1.0

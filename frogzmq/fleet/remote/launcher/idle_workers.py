@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes
 from frogzmq.fabric.wire.launch import JobState, WorkerStatus
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.machines import Absence, Machine
-from frogzmq.fleet.remote.names import quote
 from frogzmq.fleet.remote.slots import lacks_memory
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -72,7 +73,7 @@ def explain_missing_output(project: ProjectRecord, job: Job, output: str) -> lis
 def _advise_creating(directory: str) -> str:
     return (
         f"The directory {directory} did not exist. If the script saves files there, create it first on every "
-        f'rank, as in `os.makedirs("{directory}", exist_ok=True)`.'
+        f"rank, as in `os.makedirs({json.dumps(directory, ensure_ascii=False)}, exist_ok=True)`."
     )
 
 

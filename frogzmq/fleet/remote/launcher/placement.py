@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
 
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import JobState, JobStatus, WorkerStatus
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
-from frogzmq.fleet.remote.names import quote, quote_job
+from frogzmq.fleet.remote.names import quote_job
 from frogzmq.fleet.remote.slots import allocate, count_gpus
+
+Answers: TypeAlias = Mapping[Machine, WorkerStatus | Absence]
 
 
 class Sizes(NamedTuple):
@@ -31,6 +34,8 @@ class Demand(NamedTuple):
     sizes: Sizes = Sizes()
     gpus: int = 0  #: On each machine. With 0, the job needs the whole machine.
     gpu_memory_bytes: int | None = None
+    has_variables: bool = False
+    left_out: Collection[Machine] = ()  #: Absent machines that must not get the values of ``--env``.
 
 
 class Placement(NamedTuple):
@@ -91,23 +96,18 @@ def _exceeds_disk(status: WorkerStatus, size: int) -> str:
     )
 
 
-def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str) -> Placement:
+def place(answers: Answers, demand: Demand, own_name: str) -> Placement:
     """Choose the machines. ``own_name`` is how their owners would allow this machine.
 
     Raises:
         ConfigError: A named machine cannot take part, or there are too few machines.
     """
     answers = {machine: _check_refusal(answer, demand) for machine, answer in answers.items()}
-    reasons = {
-        machine: _reason(answer, demand, own_name)
-        for machine, answer in answers.items()
-        if not is_available(answer, demand)
-    }
+    unavailable = {machine: answer for machine, answer in answers.items() if not is_available(answer, demand)}
+    reasons = _reasons(unavailable, demand, own_name)
     available = [machine for machine in answers if machine not in reasons]
     paused = [machine for machine in reasons if _accepts_elastic_job(answers[machine], demand)]
-    may_join = [
-        machine for machine in reasons if demand.is_elastic and _may_join_later(answers[machine], demand)
-    ]
+    may_join = [*paused, *_offline(answers, demand)] if demand.is_elastic else []
     unable = {machine: reason for machine, reason in reasons.items() if machine not in may_join}
     if demand.is_named and unable:
         raise ConfigError(f"The job was not started.{_lines(unable)}")
@@ -115,13 +115,9 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
         is_alone = len(answers) == 1 and not demand.is_named
         hint = "\nTo add a machine, pair it with `frogzmq invite`." if is_alone else ""
         raise ConfigError(f"No worker can run the job.{_lines(reasons)}{hint}")
-    notes = [
-        _note(machine, "can join later" if machine in may_join else "", reason)
-        for machine, reason in reasons.items()
-        if not _only_launches(machine, answers[machine])
-    ]
+    notes = _notes(answers, reasons, may_join, "can join later")
     if demand.is_elastic:
-        addressed = list(dict.fromkeys([*available, *paused, *may_join, *reasons]))[: limits.JOB_WORKERS]
+        addressed = _address([*available, *may_join, *reasons], demand.left_out)
         # With `all`, machines that are paired later need a slot too.
         low, high = demand.nnodes or (1, len(addressed) if demand.is_named else limits.JOB_WORKERS)
         if low > len(addressed):
@@ -141,9 +137,7 @@ def place(answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own
     return Placement(available[:count], available[:count], count, count, notes)
 
 
-def place_in_queue(
-    answers: Mapping[Machine, WorkerStatus | Absence], demand: Demand, own_name: str, jobs: int
-) -> QueuePlacement:
+def place_in_queue(answers: Answers, demand: Demand, own_name: str, jobs: int) -> QueuePlacement:
     """Choose the keeper and the machines for a number of ``jobs``. Workers may be busy, paused or offline.
 
     Raises:
@@ -152,8 +146,8 @@ def place_in_queue(
     workers = {machine: answer for machine, answer in answers.items() if isinstance(answer, WorkerStatus)}
     absent = {machine: answer for machine, answer in answers.items() if isinstance(answer, Absence)}
     too_small = {machine: text for machine, answer in workers.items() if (text := _too_small(answer, demand))}
-    reasons = {machine: _reason(answer, demand, own_name) for machine, answer in absent.items()} | too_small
-    offline = [machine for machine, absence in absent.items() if absence.is_unreachable]
+    reasons = _reasons(absent, demand, own_name) | too_small
+    offline = _offline(absent, demand)
     unable = {machine: text for machine, text in reasons.items() if machine not in offline}
     needed = demand.nnodes[0] if demand.nnodes else 1
     if demand.is_named and unable:
@@ -172,18 +166,13 @@ def place_in_queue(
     keeper, *backups = sorted(
         keepers, key=lambda machine: (machine.is_local, bool(workers[machine].draining), machine.name)
     )
-    addressed = dict.fromkeys([keeper, *backups[:1], *workers, *offline, *absent])
-    notes = [
-        _note(machine, "can take jobs later" if machine in offline else "", reason)
-        for machine, reason in reasons.items()
-        if not _only_launches(machine, answers[machine])
-    ]
+    addressed = _address([keeper, *backups[:1], *workers, *offline, *absent], [*too_small, *demand.left_out])
+    notes = _notes(answers, reasons, offline, "can take jobs later")
     for machine, status in workers.items():
         takes_jobs = machine not in too_small and not status.unavailable and not status.draining
         if machine.is_local and machine != keeper and takes_jobs:
             notes.append(f"{machine} may take jobs too. If it will go offline, pause its worker first.")
-    suitable = [machine for machine in addressed if machine not in too_small]
-    return QueuePlacement(keeper, suitable[: limits.JOB_WORKERS], notes, next(iter(backups), None))
+    return QueuePlacement(keeper, addressed, notes, next(iter(backups), None))
 
 
 def _lacks_space(keeper: WorkerStatus, jobs: int) -> str:
@@ -205,17 +194,33 @@ def _blocking_job(status: WorkerStatus, demand: Demand) -> JobStatus | None:
     return None if is_free else next(iter(active), None)
 
 
-def _may_join_later(answer: WorkerStatus | Absence, demand: Demand) -> bool:
-    return _accepts_elastic_job(answer, demand) or (isinstance(answer, Absence) and answer.is_unreachable)
+def _offline(answers: Answers, demand: Demand) -> list[Machine]:
+    """Return the machines that may take part once they are back."""
+    absent = [(machine, answer) for machine, answer in answers.items() if isinstance(answer, Absence)]
+    return [machine for machine, answer in absent if answer.is_unreachable and machine not in demand.left_out]
 
 
-def _only_launches(machine: Machine, answer: WorkerStatus | Absence) -> bool:
-    return machine.is_local and isinstance(answer, Absence) and answer.cause is Cause.NO_WORKER
+def _address(machines: list[Machine], excluded: Collection[Machine]) -> list[Machine]:
+    return [machine for machine in dict.fromkeys(machines) if machine not in excluded][: limits.JOB_WORKERS]
 
 
-def _note(machine: Machine, prospect: str, reason: str) -> str:
-    """Explain why a machine is left out. ``prospect`` is empty unless it is expected later."""
-    return f"{machine} {prospect or 'does not take part'}: {reason}"
+def _notes(answers: Answers, reasons: Mapping[Machine, str], later: list[Machine], outlook: str) -> list[str]:
+    """Explain why machines are left out, except for this one if it only launches."""
+    return [
+        f"{machine} {outlook if machine in later else 'does not take part'}: {reason}"
+        for machine, reason in reasons.items()
+        if not (machine.is_local and answers[machine] == Absence(Cause.NO_WORKER))
+    ]
+
+
+def _reasons(answers: Answers, demand: Demand, own_name: str) -> dict[Machine, str]:
+    reasons = {machine: _reason(answer, demand, own_name) for machine, answer in answers.items()}
+    for machine in demand.left_out:
+        reasons[machine] += (
+            " It is not known to run a worker that allows this machine, so it gets neither the job nor the "
+            f"values of --env. To let it take part later, pass --on {quote(f'all,{machine.name}')}."
+        )
+    return reasons
 
 
 def _reason(answer: WorkerStatus | Absence, demand: Demand, own_name: str) -> str:

@@ -1,28 +1,26 @@
-"""Warns before a launch about what will differ on the workers, and about what should not be sent."""
+"""Warns before a launch about what will differ on the workers, and lists what is left out."""
 
 from __future__ import annotations
 
 import os
-import posixpath
 import re
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes, list_some
 from frogzmq.fabric.store.scanning import Scan
 from frogzmq.fabric.wire.launch import JobSpec, WorkerStatus
 from frogzmq.fleet.remote.accelerators import selects_devices
 from frogzmq.fleet.remote.launcher.machines import Absence, Machine
 from frogzmq.fleet.remote.launcher.paths import Shipped, relative_to
-from frogzmq.fleet.remote.names import join_names, quote
-from frogzmq.fleet.remote.project import is_environment
+from frogzmq.fleet.remote.names import join_names
+from frogzmq.fleet.remote.project import Selection
 
 LARGE_PROJECT_BYTES = 100 << 20
 LARGE_PROJECT_FILES = 20_000
 MAX_IGNORED = 8  # that are named
-MAX_KEY_BYTES = 64 << 10
 
 # Scripts often have their own --output, --env or --gpus.
 LAUNCH_OPTIONS = {
@@ -40,21 +38,6 @@ Report = Callable[[str], None]
 
 _CLUTTER = re.compile(  # of editors and development tools
     r"\.(DS_Store|idea|vscode|ipynb_checkpoints|coverage|tox|nox|\w+_cache)|.+(\.(egg-info|py[co]|sw[op])|~)"
-)
-_CREDENTIAL_SUFFIXES = frozenset({"env", "key", "p12", "pem", "pfx", "ppk"})
-_CREDENTIALS = re.compile(
-    r"[._]netrc|\.(git-credentials|pypirc|npmrc|pgpass|envrc|s3cfg|boto)|id_(rsa|dsa|ecdsa|ed25519)(_sk)?"
-    r"|(kaggle|(application_default_)?credentials|client_secret.*|service[-_]account.*)\.json"
-    r"|rclone\.conf|secrets\.toml"
-)
-_CREDENTIAL_PATHS = (
-    "/.aws/credentials",
-    "/.docker/config.json",
-    "/.dvc/config.local",
-    "/.kube/config",
-    "/huggingface/stored_tokens",
-    "/huggingface/token",
-    "/.huggingface/token",
 )
 
 
@@ -84,8 +67,6 @@ def check_variables(
     if inside and "PYTHONPATH" not in named:
         setting = quote(f"PYTHONPATH={os.pathsep.join(inside)}")
         report(f"warning: PYTHONPATH is not sent. If the script's imports depend on it, add --env {setting}.")
-    if (shipped.root / ".env").is_file():
-        report(".env is never shipped. If the script reads it, pass its variables with --env NAME.")
 
 
 def check_processes(spec: JobSpec, answers: Mapping[Machine, WorkerStatus | Absence], report: Report) -> None:
@@ -138,60 +119,24 @@ def _path_problem(value: str, shipped: Shipped) -> str:
     return f"names a path that is not shipped. {advice}"
 
 
-def describe_ignored(paths: Iterable[str], shipped: Shipped) -> str:
-    """Name the ignored paths, because a script may use one if it exists, and silently differ without it."""
-    candidates = (path for path in paths if not _CLUTTER.fullmatch(path.rpartition("/")[2]))
-    ordered = sorted(candidates, key=lambda path: path.count("/"))
-    names = [
-        f"{path}/" if (shipped.root / path).is_dir() else path
-        for path in ordered[:MAX_IGNORED]
-        if not is_environment(shipped.root / path)
-    ]
-    if not names:
-        return ""
-    listed = list_some([*names, *ordered[MAX_IGNORED:]], len(names))
-    return f"These ignored paths are not shipped: {listed}. Use --share for any that the script reads."
-
-
-def check_links(links: Iterable[str], report: Report) -> None:
-    if names := join_names(links):
+def report_left_out(root: Path, selection: Selection, withheld: Iterable[str], report: Report) -> None:
+    """List what is not shipped, because a script may use it if it exists, and silently differ without it."""
+    if names := join_names(selection.skipped_links):
         report(
             f"warning: These symbolic links are not shipped, because their targets are not: {names}. Use "
             "--share for those that the script needs."
         )
-
-
-def check_credentials(found: Scan, part: str, named: Container[str], report: Report) -> None:
-    """Check the working directory, or the output or shared directory ``part``. Skip the ``named`` paths."""
-    paths = [
-        entry.path
-        for entry, _, _ in found.sources
-        if entry.path and not entry.is_directory and _is_credential(found.scope.root, entry.path)
-        if posixpath.join(part, entry.path) not in named
-    ]
-    if not paths:
-        return
-    names = list_some([posixpath.join(part, path) for path in paths])
-    remedy = f"move them out of {part}" if part else "add them to .gitignore"
-    report(
-        f"warning: These files usually hold credentials, and are about to be sent to the workers: {names}. "
-        f"To leave them out, {remedy}. If the job needs one, name it with --share, which silences this "
-        "warning."
-    )
-
-
-def _is_credential(root: str, path: str) -> bool:
-    name = path.rpartition("/")[2].lower()
-    stem, _, suffix = name.rpartition(".")
-    if stem and suffix in ("key", "pem"):
-        with suppress(OSError), open(os.path.join(root, path), "rb") as file:
-            text = file.read(MAX_KEY_BYTES)
-            return b"PRIVATE KEY" in text or b"-----BEGIN " not in text  # a certificate is public
-    if (stem and suffix in _CREDENTIAL_SUFFIXES) or _CREDENTIALS.fullmatch(name):
-        return True
-    full = f"{root}/{path}"
-    is_key = "/.ssh/" in full and not name.endswith((".pub", "hosts", "config"))
-    return is_key or full.endswith(_CREDENTIAL_PATHS)
+    ignored = [path for path in selection.ignored if not _CLUTTER.fullmatch(path.rpartition("/")[2])]
+    if ignored:
+        ignored.sort(key=lambda path: path.count("/"))
+        shown = [f"{path}/" if os.path.isdir(root / path) else path for path in ignored]
+        names = list_some(shown, MAX_IGNORED)
+        report(f"These ignored paths are not shipped: {names}. Use --share for any that the script reads.")
+    if paths := [*selection.credentials, *sorted(withheld)]:
+        report(
+            f"These files look like credentials, and are not shipped: {list_some(paths)}. If the job needs "
+            f"one, name it, as in --share {quote(paths[0])}, or pass its variables with --env NAME."
+        )
 
 
 def largest_entries(found: Scan, *, by_count: bool = False) -> str:

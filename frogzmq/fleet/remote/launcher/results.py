@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.base.files import explain_os_errors
+from frogzmq.base.platform.shell import quote
 from frogzmq.errors import FrogError
 from frogzmq.fabric.store import staging
 from frogzmq.fabric.store.disk import Store
@@ -36,7 +37,7 @@ from frogzmq.fleet.remote.launcher.records import (
     OutputSource,
     Records,
 )
-from frogzmq.fleet.remote.names import ATTEMPT_ID_CHARS, is_chunk, join_names, quote, quote_job
+from frogzmq.fleet.remote.names import ATTEMPT_ID_CHARS, is_chunk, join_names, quote_job
 from frogzmq.fleet.remote.snapshots import Snapshot
 
 _DIGEST_CHARS = 64

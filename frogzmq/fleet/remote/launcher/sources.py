@@ -48,7 +48,7 @@ def _parse(path: Path) -> list[ast.AST]:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # invalid escape sequences
             return list(ast.walk(ast.parse(path.read_bytes())))
-    except (OSError, SyntaxError, ValueError, RecursionError):
+    except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):  # the last two for deep nesting
         return []
 
 

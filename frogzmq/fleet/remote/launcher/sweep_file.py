@@ -11,12 +11,10 @@ import unicodedata
 from collections.abc import Callable
 from pathlib import Path, PurePath
 
-from frogzmq.base.files import MAX_QUOTED_CHARS, decode, describe_os_error
+from frogzmq.base.files import MAX_QUOTED_CHARS, decode, read_limited
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire import limits
 from frogzmq.fleet.remote.names import join_names
-
-MAX_SWEEP_BYTES = 4 << 20
 
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 # ``\s`` includes the no-break space and the other Unicode spaces.
@@ -46,9 +44,13 @@ def read_sweep(
     Raises:
         ConfigError: If the file cannot be read, has an invalid line, or has no or too many arguments.
     """
+    try:
+        text = decode(read_limited(path, "sweep"))
+    except ValueError as error:
+        raise ConfigError(f"Cannot read the sweep {shown_as}: {error}.") from None
     lines: dict[int, list[str]] = {}
     shell_lines = []
-    for number, line in enumerate(_read_text(path, shown_as).split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         try:
             words = _split(line.removeprefix("\ufeff"))  # concatenated files have several BOMs
         except ValueError as error:
@@ -87,22 +89,6 @@ def _shell_syntax(words: list[str], script: str) -> str:
         if syntax := _SHELL_OPERATOR.search(word) or _SHELL_EXPANSION.search(word):
             return syntax[0]
     return ""
-
-
-def _read_text(path: Path, shown_as: str) -> str:
-    remedy = "Pass --sweep a text file with the arguments of one job on each line."
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_SWEEP_BYTES + 1)
-    except OSError as error:
-        reason = "It is a directory" if path.is_dir() else describe_os_error(error, path)
-        raise ConfigError(f"Cannot read the sweep {shown_as}: {reason}. {remedy}") from None
-    if len(data) > MAX_SWEEP_BYTES:
-        raise ConfigError(f"The sweep {shown_as} is larger than {MAX_SWEEP_BYTES >> 20} MiB. {remedy}")
-    try:
-        return decode(data)
-    except ValueError as error:
-        raise ConfigError(f"Cannot read the sweep {shown_as}: {error}.") from None
 
 
 def _split(line: str) -> list[str]:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from frogzmq.base.platform.shell import quote_operand
 from frogzmq.base.text import list_some
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable
@@ -167,7 +168,8 @@ class TeamStopper:
                 f"{text} The request stays in effect, and members stop after their current step and "
                 "checkpoint. Run the command again to keep waiting."
             )
-        return f"{text} Run `frogzmq doctor {next(iter(members)).name}` to check the connection."
+        command = f"frogzmq doctor {quote_operand(next(iter(members)).name)}"
+        return f"{text} Run `{command}` to check the connection."
 
 
 def _describe(members: Iterable[StoppingMember]) -> str:

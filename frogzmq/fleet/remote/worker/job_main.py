@@ -15,6 +15,7 @@ from frogzmq.base.platform import children, terminal
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment, job_files_dir
 from frogzmq.fleet.commands import exit_on_error, report_unknown_variables
 from frogzmq.fleet.local.launcher import LaunchSpec, launch
+from frogzmq.fleet.remote.unused_gpus import hide_unusable_gpus
 from frogzmq.fleet.remote.worker.processes import kill_job_processes
 
 EXIT_TIMEOUT_S = 10.0  # a killed process can be stuck in a driver
@@ -42,6 +43,7 @@ def main(worker_pid: str, fields: str, *arguments: str) -> None:
     try:
         with exit_on_error():
             report_unknown_variables()
+            hide_unusable_gpus()
             sys.exit(launch(LaunchSpec([sys.executable, *arguments], **json.loads(fields), for_worker=True)))
     finally:
         kill_job_processes(directory)  # the worker may have died, which also breaks the output pipe

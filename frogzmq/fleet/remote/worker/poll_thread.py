@@ -15,6 +15,7 @@ from frogzmq.errors import FrogError, ServiceUnavailable
 from frogzmq.fabric.client.machines import list_machines
 from frogzmq.fabric.client.peer_query import read_snapshot
 from frogzmq.fabric.client.snapshot import PeerSnapshot
+from frogzmq.fabric.core.connections.authorization import JOB_SOURCES
 from frogzmq.fabric.core.connections.contact import State
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import PollReply
@@ -70,6 +71,7 @@ class PollThread:
             snapshot = read_snapshot(self._runtime_dir())
             self._note_links(snapshot)
         known = list_machines(self._runtime_dir(), snapshot)
+        known = [machine for machine in known if machine.status.authorized_by not in JOB_SOURCES]
         machines = {machine.peer: machine for machine in known if not machine.is_local}
         connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]
         needed = self._poller.begin({peer: machine.name for peer, machine in machines.items()})

@@ -15,7 +15,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
-from frogzmq.base.files import file_version, locked_directory, parse_json, write_atomic
+from frogzmq.base.files import MAX_JSON_BYTES, file_version, locked_directory, parse_json, write_atomic
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import as_settings
@@ -82,7 +82,7 @@ class SettingsFile:
         try:
             with open(files.open_file(self.path, os.O_RDONLY), "rb") as file:
                 access = files.access_of(file.fileno())
-                data = file.read()
+                data = file.read(MAX_JSON_BYTES)
         except FileNotFoundError:
             return WorkerSettings()
         except OSError as error:

@@ -16,7 +16,9 @@ from support.simulation.cluster import Cluster, SimPeer
 from zmq.utils import z85
 
 from frogzmq.base.types import ConnId
-from frogzmq.fabric.core import events
+from frogzmq.fabric.core import effects, events
+from frogzmq.fabric.core.connections.contact import RELAY_SCHEME
+from frogzmq.fabric.core.connections.partners import CHECK_INTERVAL_S, GRACE_S
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.fabric.keys.keys import peer_id_of
@@ -38,7 +40,7 @@ class KeyedPeer(SimPeer):
         self.named_by_ranks = set()
         self.was_forgotten = set()
         allow_list = SimpleNamespace(log_rejections=lambda: None)
-        transport = SimpleNamespace(allow_list=allow_list, is_authenticated=lambda route: True)
+        transport = SimpleNamespace(allow_list=allow_list)
         self.hosts = KnownHostsSync(self.file, transport, self.driver)
         self.driver.effects |= self.hosts.effects
         self.driver.message_handlers |= self.hosts.message_handlers
@@ -71,6 +73,14 @@ class KeyedPeer(SimPeer):
         other = self.cluster.peer_at(endpoint)
         if other is not None and (reply_link or other.accepts(self)):
             super().post(endpoint, message, reply_link=reply_link)
+
+    def event(self, event):
+        """Check the sender again, because it may have lost its authorization while its message traveled."""
+        if isinstance(event, events.Received):
+            sender = next(peer for peer in self.cluster.peers.values() if peer.id == event.peer)
+            if not self.accepts(sender):
+                return
+        super().event(event)
 
     def may_be_connected(self):
         """Return the oracle's answer."""
@@ -188,6 +198,81 @@ def test_a_process_group_introduces_its_machines_only_to_each_other(tmp_path):
     lab.form_group(b, c)
     lab.advance(60)
     assert [lab.connected_to(name) for name in "ABC"] == ["B", "AC", "B"]
+
+
+class TwoPartners:
+    """Two unpaired machines whose ranks join and leave groups, each at its own time."""
+
+    def __init__(self, directory):
+        self.lab = Lab(directory, 0, "AB")
+        self.peers = list(self.lab.peers.values())
+        self.notifications = []
+        for peer in self.peers:
+            peer.driver.effects |= dict.fromkeys(
+                [effects.NotifyJoined, effects.Fail], self.notifications.append
+            )
+
+    def join(self, rank, gid):
+        members = [Member(rank=n, pid=1, host=each.name, who=each.me) for n, each in enumerate(self.peers)]
+        sizes = {"rank": rank, "size": 2, "timeout_s": 60.0}
+        join = JoinGroup(gid=gid, job="ddp", name="default", options=GroupOptions(), members=members, **sizes)
+        self.peers[rank].event(events.RankJoined(ConnId(2), join, pid=2))
+
+    def leave(self, rank, gid):
+        self.peers[rank].event(events.RankLeft(bytes.fromhex(gid), rank, clean=True, reason="destroyed"))
+
+    def run_group(self, gid, join_skew_s, leave_skew_s):
+        self.join(0, gid)
+        self.lab.world.advance(join_skew_s)
+        self.join(1, gid)
+        self.lab.world.advance(10)
+        assert [type(each) for each in self.notifications] == [effects.NotifyJoined] * 2
+        self.notifications.clear()
+        self.leave(1, gid)
+        self.lab.world.advance(leave_skew_s)
+        self.leave(0, gid)
+
+
+def test_the_grant_of_a_process_group_ends_with_it(tmp_path):
+    pair = TwoPartners(tmp_path)
+    a, b = pair.peers
+    pair.run_group("01" * 16, 0.0, 0.0)
+    assert a.accepts(b)
+    pair.lab.world.advance(GRACE_S + 2 * CHECK_INTERVAL_S)
+    assert not a.accepts(b)
+    assert not b.accepts(a)
+    assert not a.core.peers.contacts
+    assert not b.core.peers.contacts
+
+
+def test_a_partner_is_not_asked_to_relay_to_a_machine_outside_its_job(tmp_path):
+    lab = Lab(tmp_path, 0, "ABCD")
+    a, b, c, partner = lab.peers.values()
+    lab.pair(a, b)
+    lab.pair(a, c)
+    lab.form_group(a, partner)
+    lab.advance(5)
+    relays = set()
+    dial = a.driver.effects[effects.Dial]
+
+    def record(effect):
+        if effect.endpoint.startswith(RELAY_SCHEME):
+            relays.add(effect.endpoint.removeprefix(RELAY_SCHEME).partition("/")[0])
+        dial(effect)
+
+    a.driver.effects[effects.Dial] = record
+    lab.partition(a, b)
+    lab.advance(90)
+    assert "D" in lab.connected_to("A")
+    assert relays == {c.id}
+
+
+@pytest.mark.parametrize("leave_skew_s", [0.0, 0.7, 3.0, 40.0])
+def test_the_next_group_forms_whenever_the_previous_grant_ends(tmp_path, leave_skew_s):
+    pair = TwoPartners(tmp_path)
+    for number, pause_s in enumerate(tenths / 10 for tenths in range(0, 80, 3)):
+        pair.run_group(f"{number + 1:032x}", 0.5, leave_skew_s)
+        pair.lab.world.advance(pause_s)
 
 
 @pytest.mark.table("simulations", in_ci=["0"])

@@ -72,7 +72,7 @@ def test_new_peer_is_dialed_sent_a_hello_and_attached():
     assert not alice.is_up(BOB_ID)
     assert alice.handle(LinkUp(BOB_ENDPOINT), 0.1) == [SendOnLink(BOB_ENDPOINT, Hello(who=ALICE))]
     out = alice.handle(LinkReceived(BOB_ENDPOINT, Welcome(who=BOB)), 0.2)
-    assert out[:2] == [Attach(BOB_ID, BOB_ENDPOINT, "tcp://10.0.0.2:7001"), PeerUp(BOB_ID, 1)]
+    assert out[:2] == [Attach(BOB_ID, BOB_ENDPOINT, 7001), PeerUp(BOB_ID, 1)]
     assert isinstance(out[2].message, Ping)
     assert alice.is_up(BOB_ID)
     assert alice.contacts[BOB_ID].epoch == 1
@@ -89,13 +89,13 @@ def test_pong_updates_the_round_trip_time():
     assert alice.contacts[BOB_ID].rtt.smoothed == pytest.approx(0.04)
 
 
-def test_peers_in_one_network_namespace_connect_over_loopback_without_encryption():
+def test_peers_in_one_network_namespace_connect_over_loopback_with_the_key():
     local_bob = BOB.model_copy(update={"netns": ALICE.netns, "key": "k" * 40})
     alice = table()
-    assert alice.connect_for_job(local_bob, 0.0) == [Dial("tcp://127.0.0.1:7000", "")]
+    assert alice.connect_for_job(local_bob, 0.0) == [Dial("tcp://127.0.0.1:7000", "k" * 40)]
     alice.handle(LinkUp("tcp://127.0.0.1:7000"), 0.0)
     out = alice.handle(LinkReceived("tcp://127.0.0.1:7000", Welcome(who=local_bob)), 0.0)
-    assert of_type(out, Attach)[0].pub_endpoint == "tcp://127.0.0.1:7001"
+    assert of_type(out, Attach)[0].pub_port == 7001
 
 
 def test_remote_addresses_are_dialed_with_the_public_key():
@@ -111,7 +111,7 @@ def test_next_address_is_dialed_immediately_after_a_refused_connection():
     assert out == [Hangup("tcp://10.0.0.2:7000"), Dial("tcp://192.168.0.2:7000", "")]
     alice.handle(LinkUp("tcp://192.168.0.2:7000"), 0.02)
     out = alice.handle(LinkReceived("tcp://192.168.0.2:7000", Welcome(who=bob)), 0.03)
-    assert of_type(out, Attach)[0].pub_endpoint == "tcp://192.168.0.2:7001"
+    assert of_type(out, Attach)[0].pub_port == 7001
 
 
 def test_addresses_are_raced_and_the_first_to_reply_wins():
@@ -150,7 +150,7 @@ def test_peer_that_cannot_be_dialed_is_reached_over_its_inbound_connection():
     assert SendOnLink(inbound, Hello(who=ALICE)) in alice.handle(LinkUp(inbound), 0.6)
     out = alice.handle(LinkReceived(inbound, Welcome(who=BOB)), 0.7)
     assert PeerUp(BOB_ID, 1) in out
-    assert of_type(out, Attach)[0].pub_endpoint == ""
+    assert of_type(out, Attach)[0].pub_port == 0
     assert alice.snapshot(0.8)[0]["way"] == "called"
     alice.handle(LinkDown(inbound, "its inbound connection is closed"), 1.0)
     alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 1.2)  # Bob has reconnected.
@@ -181,7 +181,7 @@ def test_peer_with_no_connection_in_either_direction_is_reached_through_a_relay(
         assert now < 10.0
     alice.handle(LinkUp(via), now)
     out = alice.handle(LinkReceived(via, Welcome(who=carol)), now)
-    assert of_type(out, Attach) == [Attach(PeerId(carol.peer), via, "")]
+    assert of_type(out, Attach) == [Attach(PeerId(carol.peer), via, 0)]
     assert [row["way"] for row in alice.snapshot(now)] == ["direct", "relayed"]
 
 
@@ -548,9 +548,9 @@ def test_seed_becomes_a_peer_when_it_replies_and_two_seeds_of_one_peer_share_a_l
     alice.add_seed(BOB_ENDPOINT, 0.0)
     alice.handle(LinkUp("tcp://bob.lan:7000"), 0.1)
     out = alice.handle(LinkReceived("tcp://bob.lan:7000", Welcome(who=BOB)), 0.2)
-    assert of_type(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", "", False)]  # No job needs it yet.
+    assert of_type(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", 0, False)]  # No job needs it yet.
     out = alice.connect_for_job(BOB, 0.2)
-    assert of_type(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", "tcp://bob.lan:7001")]
+    assert of_type(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", 7001)]
     alice.handle(LinkUp(BOB_ENDPOINT), 0.3)
     assert alice.handle(LinkReceived(BOB_ENDPOINT, Welcome(who=BOB)), 0.4) == [Hangup(BOB_ENDPOINT)]
     assert len(alice.snapshot(0.5)) == 1
@@ -837,7 +837,7 @@ def test_new_connection_replaces_a_stalled_one():
     alice.handle(LinkUp(replacement), 3.6)
     out = alice.handle(LinkReceived(replacement, Welcome(who=BOB)), 3.7)
     assert Hangup(BOB_ENDPOINT) in out
-    assert of_type(out, Attach) == [Attach(BOB_ID, replacement, "tcp://10.0.0.2:7001")]
+    assert of_type(out, Attach) == [Attach(BOB_ID, replacement, 7001)]
     assert of_type(out, PeerUp) == [PeerUp(BOB_ID, 2)]
     assert not of_type(out, PeerDown)
     assert alice.snapshot(3.8)[0]["endpoint"] == BOB_ENDPOINT

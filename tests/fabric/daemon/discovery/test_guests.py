@@ -119,7 +119,7 @@ def test_a_launchers_machines_are_admitted_only_while_the_process_is_connected(f
             forged = two.welcome.who.model_copy(update={"peer": "f" * 16})
             for client in (one, two):
                 client.say(AdmitMachines(machines=[one.welcome.who, two.welcome.who, forged]))
-            wait_for_guests(a, "b", "launcher")
+            wait_for_guests(a, "b", "partner in a team")
             assert a.peek()["fabric"]["allowed_keys"] == 1
         wait_for_guests(a, "")
         assert a.peek()["fabric"]["allowed_keys"] == 0

@@ -30,6 +30,7 @@ from frogzmq.fabric.config import MAX_SOCKET_PATH, SOCKET_NAME
 from frogzmq.fabric.daemon.monitoring import publisher
 from frogzmq.fabric.daemon.monitoring.publisher import Publisher
 from frogzmq.fabric.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber, read_access
+from frogzmq.fabric.keys.keys import load_or_create
 from frogzmq.fabric.wire.published import TOPICS
 
 pytestmark = pytest.mark.integration
@@ -103,14 +104,17 @@ def test_subscriber_receives_the_events_of_its_machine(fleet: Fleet, tmp_path: P
 
 def test_tcp_port_publishes_events_only_to_explicit_topic_subscriptions(fleet: Fleet) -> None:
     peer = fleet.start(config="pub_port = 0")
-    assert peer.peek()["me"]["pub_endpoints"] == []
+    assert peer.peek()["me"]["pub_port"] == 0
     with zmq.Context() as context:
         peer = fleet.start(config=f"pub_port = {free_port()}")
+        keys = load_or_create(peer.runtime_dir)
         sockets = {}
         for topic in (b"", b"counters"):
             sockets[topic] = context.socket(zmq.SUB)
+            sockets[topic].curve_serverkey = sockets[topic].curve_publickey = keys.public.encode()
+            sockets[topic].curve_secretkey = keys.secret.encode()
             sockets[topic].setsockopt(zmq.SUBSCRIBE, topic)
-            sockets[topic].connect(peer.peek()["me"]["pub_endpoints"][-1])
+            sockets[topic].connect(f"tcp://127.0.0.1:{peer.peek()['me']['pub_port']}")
         for _ in range(2):
             assert sockets[b"counters"].poll(1000 * DEADLINE_S)
             topic, body = sockets[b"counters"].recv_multipart()
@@ -176,7 +180,12 @@ def test_tcp_subscription_that_arrives_while_publishing_is_not_missed(harness: P
         harness.run(lambda: harness.polls > 0)
         late.setsockopt(zmq.LINGER, 0)
         late.setsockopt(zmq.SUBSCRIBE, b"counters")
-        late.connect(f"tcp://127.0.0.1:{harness.machine.transport.listener.local_pub_port}")
+        late.curve_publickey, late.curve_secretkey = public, _ = zmq.curve_keypair()
+        late.curve_serverkey = harness.machine.who.key.encode()
+        authorize(harness.machine.transport, public.decode())
+        late.connect(f"tcp://127.0.0.1:{harness.machine.who.pub_port}")
+        wait_until(harness.machine.transport.allow_list._socket.poll)
+        harness.machine.transport.allow_list._drain()
         time.sleep(0.3)
         # Sending consumes the socket's edge-triggered notification before the event loop has polled it.
         harness.publisher.run(harness.polls)

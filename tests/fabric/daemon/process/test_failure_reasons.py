@@ -7,24 +7,33 @@ import shutil
 import socket
 
 import pytest
+from support.cli.commands import frogzmq
 from support.installation.accounts import LOOPBACK, Account, account
 from support.peers.local import Local
+from support.peers.processes import Fleet
 
 from frogzmq.errors import PeerUnreachable
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.keys.keys import format_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
-def test_key_duplicated_by_a_cloned_disk_is_reported(user: Account) -> None:
+def test_key_duplicated_by_a_cloned_disk_is_reported(user: Account, fleet: Fleet) -> None:
+    third = fleet.start()
+    me = third.peek()["me"]
+    config = f'{LOOPBACK}peers = ["{me["local_endpoint"]}/{format_key(me["key"])}"]\n'
+    user.config.write_text(config)
     user.start_peer(user.login, user.login_runtime)
     with Local(user.login_runtime / "peer.sock") as connection:
         original = connection.welcome.who
+    frogzmq(third.runtime_dir, "allow", format_key(original.key))
+    third.wait_for(lambda snapshot: [row["state"] for row in snapshot["peers"]] == ["up"])
     with account() as clone:
         state = state_dir(clone.login_runtime, clone.login)
         shutil.copytree(state_dir(user.login_runtime, user.login), state)
-        clone.config.write_text(f'{LOOPBACK}peers = ["{original.local_endpoint}"]\n')
+        clone.config.write_text(config)
         for command, code in (["run", "--nnodes", "2", "report.py"], 2), (["doctor"], 1), (["peers"], 0):
             output = clone.frogzmq(clone.login, *command, code=code)
             assert f"two running peers have the identity {original.peer}" in output

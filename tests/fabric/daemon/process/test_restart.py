@@ -62,8 +62,7 @@ def run_job(a: PeerProcess, b: PeerProcess) -> None:
 def test_restarted_peer_replaces_its_previous_instance(fleet: Fleet, pytestconfig: pytest.Config) -> None:
     rounds = 20 if pytestconfig.getoption("--repeats") else 2
     a = fleet.start(name="a", before=NO_SILENCE_TIMEOUT)
-    seeds = f'peers = ["{a.peek()["me"]["local_endpoint"]}"]'
-    b = fleet.start(name="b", config=seeds)
+    b = fleet.start(name="b", paired_with=a)
     wait_until_connected(a, b)
     run_job(a, b)
     for number in range(rounds):
@@ -75,7 +74,7 @@ def test_restarted_peer_replaces_its_previous_instance(fleet: Fleet, pytestconfi
             b.process.kill()
             b.process.wait()
             time.sleep(0.3)
-            b = fleet.start(name="b", config=seeds, runtime_dir=b.runtime_dir)
+            b = fleet.start(name="b", runtime_dir=b.runtime_dir)
             if stopped:
                 time.sleep(max(0.0, begin + 3.0 - time.monotonic()))
         finally:
@@ -98,13 +97,12 @@ def test_job_finds_a_restarted_peer_without_configured_addresses(fleet: Fleet) -
 
 def test_newer_of_two_running_peers_with_the_same_key_exits(fleet: Fleet) -> None:
     a = fleet.start(name="a")
-    seeds = f'peers = ["{a.peek()["me"]["local_endpoint"]}"]'
-    b = fleet.start(name="b", config=seeds)
+    b = fleet.start(name="b", paired_with=a)
     wait_until_connected(a, b)
     copy = fleet.directory / "copy"
     copy.mkdir(mode=0o700)
     shutil.copytree(b.runtime_dir / "keys", copy / "keys")
-    second = fleet.start(name="b2", config=seeds, runtime_dir=copy, ready=False)  # it may exit immediately
+    second = fleet.start(name="b2", paired_with=a, runtime_dir=copy, ready=False)  # it may exit immediately
     assert second.wait() == 1
     assert "two running peers have the identity" in second.text()
     assert are_connected(a, b), "the first peer with that key must be unaffected"

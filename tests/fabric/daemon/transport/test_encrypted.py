@@ -43,7 +43,7 @@ def test_largest_chunk_arrives_in_both_directions(nodes: tuple[Node, Node]) -> N
     payload = os.urandom(limits.CHUNK_BYTES)
     header = CHUNK._replace(size=len(payload), digest=Digest(bytes(32)))
     two.transport.dial(f"from://{one.who.peer}", "")
-    two.transport.attach(one.who.peer, f"from://{one.who.peer}", "")
+    two.transport.attach(one.who.peer, f"from://{one.who.peer}", 0)
     for sender, receiver in ((one, two), (two, one)):
         assert sender.transport.send_chunk(receiver.who.peer, header, payload)
         poll_until(lambda receiver=receiver: receiver.chunks, one, two)
@@ -74,7 +74,7 @@ def test_peer_is_reached_over_its_first_connection_after_closing_a_second_one(
     two.transport.dial(return_endpoint, "")
     one.transport.dial(second_endpoint, two.who.key)
     poll_until(lambda: len(one.welcomed()) == 2, one, two)  # The second connection is now the most recent.
-    two.transport.attach(one.who.peer, return_endpoint, "")
+    two.transport.attach(one.who.peer, return_endpoint, 0)
     one.transport.hangup(second_endpoint)
     bye = Bye(reason="enough")
 

@@ -114,10 +114,10 @@ def test_no_link_opens_zeromq_sockets_to_a_dead_address(tmp_path: Path, hanging_
     """During an outage, an additional link to every unreachable machine is attempted once per second."""
     with closing(Node(tmp_path / "one")) as one:
         dead = f"tcp://[::1]:{hanging_port}"
-        one.transport.dial(f"{dead}#1", "")
+        one.transport.dial(f"{dead}#1", one.who.key)
         assert f"{dead}#1" in one.transport.links
         one.transport.hangup(f"{dead}#1")
-        one.transport.dial(f"{dead}#2", "")
+        one.transport.dial(f"{dead}#2", one.who.key)
         assert not one.transport.links
 
 
@@ -137,11 +137,11 @@ def test_concurrent_lookups_are_limited(
 
     with closing(Node(tmp_path / "one")) as one:
         for endpoint in endpoints:
-            one.transport.dial(endpoint, "")
+            one.transport.dial(endpoint, one.who.key)
         assert refused(one) == endpoints[3:]
         resolver_ready.set()
         poll_until(lambda: len(refused(one)) == 5, one)  # The name does not resolve.
-        one.transport.dial(endpoints[0], "")
+        one.transport.dial(endpoints[0], one.who.key)
         poll_until(lambda: len(refused(one)) == 6, one)
         assert "cannot resolve host name" in one.events[-1].reason
 
@@ -164,12 +164,7 @@ def test_announcements_arrive_over_ipv6(resolver: FakeResolver, tmp_path: Path, 
     have = Have(peer=IDENTITY.peer, gid=GID, seq=1, parts=[0])
     with closing(Node(tmp_path / "one")) as one, closing(Node(tmp_path / "two", "::1", free_port())) as two:
         if by_name:
-            connect_nodes(
-                one,
-                two,
-                f"tcp://{NAME}:{two.transport.listener.port}",
-                f"tcp://{NAME}:{two.transport.listener.pub_port}",
-            )
+            connect_nodes(one, two, f"tcp://{NAME}:{two.transport.listener.port}")
         else:
             connect_nodes(one, two)
 

@@ -100,7 +100,7 @@ def test_inbound_peer_is_not_matched_to_another_address(tmp_path: Path) -> None:
                 f"from://{peer}",
                 peer,
                 "1",
-                transport.listener._external_router.socket,
+                transport.listener._router,
                 b"r",
                 1,
                 encrypted=True,

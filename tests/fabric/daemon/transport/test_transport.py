@@ -12,7 +12,7 @@ import zmq
 from support.networks.machines import NO_SILENCE_TIMEOUT
 from support.peers.encrypted import Node
 from support.peers.local import Local
-from support.peers.processes import Fleet, PeerProcess
+from support.peers.processes import NO_ENCRYPTION, Fleet, PeerProcess
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.fabric.core.events import LinkFault
@@ -91,23 +91,13 @@ def test_two_peers_all_reduce_and_a_shutdown_fails_the_remote_rank(fleet: Fleet)
     assert "machine1" in failed.text
 
 
-def test_links_between_different_machines_are_encrypted(fleet: Fleet) -> None:
-    one, two = (fleet.start(config='advertise = ["127.0.0.1"]') for _ in range(2))
-    a = one.local()
-    b = two.local()
-    identities = [local.welcome.who.model_copy(update={"netns": "elsewhere"}) for local in (a, b)]
-    # A peer's own handshake overrides the faked identity, after which it would be dialed in plaintext. So the
-    # peer under test must connect first, and the other peer must already have authorized it.
-    b.join(1, identities)
-    one.wait_for(lambda status: status["fabric"]["denied_keys"] >= 1)
-    a.join(0, identities)
-    for local in (a, b):
-        local.expect(LocalJoined)
+def test_links_between_the_peers_of_one_machine_are_encrypted(fleet: Fleet) -> None:
+    one = fleet.start()
+    a, b = form_group(one, fleet.start())
     descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     a.post(1, descriptor, bytes(range(16)))
     b.send(ranks.encode_post(1, 1, NODATA, 0, 0, 0, 0, descriptor.encoded))
     assert bytes(b.expect(Result).payload) == bytes(range(16))
-    # After a second, the search for a better route adds a link that belongs to no peer yet.
     links = one.peek()["fabric"]["links"]
     assert [link["encrypted"] for link in links if link["up"] and link["peers"]] == [True]
 
@@ -140,7 +130,7 @@ def test_authorized_peer_cannot_impersonate_another(fleet: Fleet, clients: RawCl
 
 
 def test_messages_before_the_handshake_are_ignored(fleet: Fleet, clients: RawClients) -> None:
-    peer = fleet.start()
+    peer = fleet.start(config=NO_ENCRYPTION)
     socket = clients.dealer(peer.peek()["me"]["local_endpoint"])
     ping = frames.encode(Ping(nonce=1, sent=0.0))
     socket.send(ping)
@@ -156,7 +146,7 @@ def test_messages_before_the_handshake_are_ignored(fleet: Fleet, clients: RawCli
 
 def test_messages_from_a_replaced_instance_are_still_processed(fleet: Fleet, clients: RawClients) -> None:
     """The old instance may have been suspended, or may be a clone. It must be told why it has to stop."""
-    peer = fleet.start()
+    peer = fleet.start(config=NO_ENCRYPTION)
     endpoint = peer.peek()["me"]["local_endpoint"]
     sockets = []
     for instance in ("1-x", "2-x"):
@@ -176,7 +166,7 @@ def test_messages_from_a_replaced_instance_are_still_processed(fleet: Fleet, cli
 def test_garbage_is_counted_against_its_sender_and_does_not_affect_others(
     fleet: Fleet, clients: RawClients
 ) -> None:
-    peer = fleet.start()
+    peer = fleet.start(config=NO_ENCRYPTION)
     socket = clients.dealer(peer.peek()["me"]["local_endpoint"])
     socket.send(frames.encode(Hello(who=ME)))
     assert isinstance(frames.decode([socket.recv()]), Welcome)
@@ -203,7 +193,7 @@ def test_garbage_is_counted_against_its_sender_and_does_not_affect_others(
 
 
 def test_another_version_is_refused_with_both_versions(fleet: Fleet, clients: RawClients) -> None:
-    peer = fleet.start()
+    peer = fleet.start(config=NO_ENCRYPTION)
     socket = clients.dealer(peer.peek()["me"]["local_endpoint"])
     hello = bytearray(frames.encode(Hello(who=ME)))
     hello[2] = OTHER_PROTOCOL
@@ -216,10 +206,10 @@ def test_another_version_is_refused_with_both_versions(fleet: Fleet, clients: Ra
 
 
 def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
-    old = fleet.start()
+    old = fleet.start(config=NO_ENCRYPTION)
     local = old.peek()["me"]["local_endpoint"]
     new = fleet.start(
-        config=f'peers = ["{local}"]',
+        config=f'{NO_ENCRYPTION}peers = ["{local}"]',
         before=f"import frogzmq.fabric.wire.messages as m; m.PROTOCOL = {OTHER_PROTOCOL}",
     )
     old.wait_for_log(f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}")
@@ -227,9 +217,16 @@ def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
 
 
 def test_configured_address_that_refuses_connections_is_reported(fleet: Fleet) -> None:
-    peer = fleet.start(config='peers = ["tcp://127.0.0.1:9"]')
+    peer = fleet.start(config=f'{NO_ENCRYPTION}peers = ["tcp://127.0.0.1:9"]')
     row = peer.wait_for(lambda status: bool(status["peers"] and status["peers"][0]["tried"]))["peers"][0]
     assert "connection refused" in row["tried"]["tcp://127.0.0.1:9"]
+
+
+def test_an_address_without_a_key_is_not_dialed_with_encryption(fleet: Fleet) -> None:
+    endpoint = fleet.start(config=NO_ENCRYPTION).peek()["me"]["local_endpoint"]
+    peer = fleet.start(config=f'peers = ["{endpoint}"]')
+    [row] = peer.wait_for(lambda status: bool(status["peers"] and status["peers"][0]["tried"]))["peers"]
+    assert "lacks /KEY" in row["tried"][endpoint]
 
 
 def test_error_names_the_peer_that_was_killed(fleet: Fleet) -> None:
@@ -268,6 +265,6 @@ def test_a_local_address_is_dialed_only_if_the_peer_does_not_listen_on_it(tmp_pa
         port = transport.listener.port
         transport.own_endpoints = frozenset({f"tcp://127.0.0.1:{port}", f"tcp://127.0.0.2:{port}"})
         endpoint = f"tcp://{host}:{port}"
-        transport.dial(endpoint, "")
+        transport.dial(endpoint, node.who.key)
         assert (endpoint in transport.links) == is_dialed
         assert [event.fault for event in node.events] == ([] if is_dialed else [LinkFault.OWN_ADDRESS])

@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Collection
 
+from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_duration, list_some
 from frogzmq.fabric.client.launches import combine_reports, explain_refusal
 from frogzmq.fabric.wire.launch import JobState, JobStatus, Results, exit_text
@@ -17,7 +18,7 @@ from frogzmq.fleet.remote.launcher.machines import Machine
 from frogzmq.fleet.remote.launcher.outcome import Ending, possible_leaders
 from frogzmq.fleet.remote.launcher.placement import as_sentence
 from frogzmq.fleet.remote.launcher.sweeps import NUMBER
-from frogzmq.fleet.remote.names import join_names, quote, quote_job
+from frogzmq.fleet.remote.names import join_names, quote_job
 
 
 def describe(status: JobStatus) -> str:

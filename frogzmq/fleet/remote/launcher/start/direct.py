@@ -6,7 +6,7 @@ import time
 
 from frogzmq.base.text import format_bytes, plural
 from frogzmq.fabric.wire.launch import JobSpec, JobState
-from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster, Survey
+from frogzmq.fleet.remote.launcher.cluster import REQUEST_TIMEOUT_S, Answers, Cluster, Survey
 from frogzmq.fleet.remote.launcher.contents import Contents
 from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.idle_workers import gpu_warnings
@@ -33,10 +33,13 @@ class DirectStart:
         self._options = options
         self._contents = contents
         self._demand = options.demand(contents)
-        self._own_name = next(machine.name for machine in cluster.machines if machine.is_local)
         self.answers = _survey(cluster, machines, self._demand)
         self._surveyed_at = time.monotonic()
-        self._placement = place(self.answers, self._demand, self._own_name)
+        self._placement = self._place()
+
+    def _place(self) -> Placement:
+        demand = self._options.guard_variables(self._demand, self._cluster, self.answers)
+        return place(self.answers, demand, self._cluster.calls.me.name)
 
     def assign(self, job_id: str) -> tuple[dict[str, object], list[Machine]]:
         """Choose and reserve the machines. If another launch takes one first, choose again."""
@@ -45,7 +48,7 @@ class DirectStart:
         while True:
             if refusals or time.monotonic() > self._surveyed_at + MAX_SURVEY_AGE_S:
                 self.answers = _survey(cluster, list(self.answers), demand) | refusals
-            placement = self._placement = place(self.answers, demand, self._own_name)
+            placement = self._placement = self._place()
             refusal = cluster.reserve(placement.accepting, job_id, demand.gpus, demand.gpu_memory_bytes)
             if not refusal:
                 break
@@ -69,7 +72,7 @@ class DirectStart:
         names = ", ".join(machine.name for machine in placement.accepting)
         display.say(f"Starting job {spec.full_name} on {names}, with {format_bytes(size)} of files.")
         info = spec.status(cluster.calls.me.peer, cluster.calls.me.name, JobState.PREPARING)
-        launch = DirectLaunch(spec, placement.accepting, adds_machines=spec.elastic and options.is_all)
+        launch = DirectLaunch(spec, placement.accepting, spec.elastic and options.is_all and not spec.env)
         session = Session(Watch(cluster, info, self.answers, launch=launch), display)
         with session.interrupts.catching():
             return _detach(session, bool(relaying)) if options.detach else follow(session, Destinations())
@@ -100,10 +103,8 @@ def _survey(cluster: Cluster, machines: list[Machine], demand: Demand) -> Answer
         return sum(is_available(answer, demand) for answer in answers.values()) >= needed
 
     survey = Survey(cluster, machines)
-    if demand.is_elastic and not demand.is_named:
-        survey.of_connected(ELASTIC_SURVEY_S)
-    else:
-        survey.of_connected()
+    may_join_later = demand.is_elastic and not demand.is_named and not demand.has_variables
+    survey.of_connected(ELASTIC_SURVEY_S if may_join_later else REQUEST_TIMEOUT_S)
     return survey.until(is_enough)
 
 

@@ -1,4 +1,4 @@
-"""The options of a launch, and the rules in which direct and queued jobs differ. This module does no I/O."""
+"""The options of a launch, and the rules in which direct and queued jobs differ."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 from frogzmq.fabric.config import as_range
 from frogzmq.fabric.wire.runs import RunChoice
+from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
+from frogzmq.fleet.remote.launcher.connect import find_machines
 from frogzmq.fleet.remote.launcher.contents import Contents
+from frogzmq.fleet.remote.launcher.machines import Absence
 from frogzmq.fleet.remote.launcher.placement import Demand
 from frogzmq.integrations.programs.hooks import Hooks
 
@@ -39,8 +42,18 @@ class LaunchOptions(NamedTuple):
     def demand(self, contents: Contents) -> Demand:
         """Return the machines that the job needs. Without ``--nnodes``, a queued job gets one."""
         size = (self.size or (1, 1)) if self.is_queued else self.size
-        is_elastic, is_named = self._is_elastic(contents), not self.is_all
-        return Demand(is_elastic, is_named, size, contents.sizes, self.gpus, self.gpu_memory_bytes)
+        elastic, named, has_env = self._is_elastic(contents), not self.is_all, bool(contents.env)
+        return Demand(elastic, named, size, contents.sizes, self.gpus, self.gpu_memory_bytes, has_env)
+
+    def guard_variables(self, demand: Demand, cluster: Cluster, answers: Answers) -> Demand:
+        """Return the demand, with the absent machines that must not be able to read ``--env`` and join."""
+        if not (demand.has_variables and self.is_all and (demand.is_elastic or self.is_queued)):
+            return demand
+        names = ",".join({name.strip() for name in self.on.split(",")} - {ALL, ""})
+        named = find_machines(cluster, names) if names else []
+        absent = [machine for machine in answers if isinstance(answers[machine], Absence)]
+        others = [machine for machine in absent if not machine.is_local and machine not in named]
+        return demand._replace(left_out=[machine for machine in others if not cluster.is_allowed_by(machine)])
 
     def _is_elastic(self, contents: Contents) -> bool:
         if self.hooks is not None:

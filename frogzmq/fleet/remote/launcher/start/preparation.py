@@ -97,6 +97,8 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         here = LocalContext(root, environment(), store)
         contents = check_contents(command, here, display.say, plan.outputs if plan else None)
         draft = draft_spec(command, contents, options)
+        if options.max_restarts and not draft.elastic:
+            display.say("warning: --max-restarts has no effect, because only elastic jobs restart members.")
         specs = plan.specs(draft) if plan else [draft]
         cluster = connect()
         _check_sizes(cluster, specs)
@@ -111,7 +113,6 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         if not plan:  # a plan has dealt with the earlier jobs of its lines
             warn_about_unfetched(cluster, start.answers, contents, awaited_id, display)
             Recorder(cluster, display.say).record(list_jobs(start.answers))  # before this job displaces one
-        _warn(draft, contents, options, display)
         shipment = add_contents(store, contents, stack, display.progress)
         specs = [shipment.add_to(spec) for spec in specs]
         specs = _check_stored_runs(records, specs, contents, options)
@@ -224,13 +225,6 @@ def _check_sizes(cluster: Cluster, specs: list[JobSpec]) -> None:
             seal_instruction(cluster.keys, [], spec)
         except ConfigError as error:
             raise ConfigError(f"Line {spec.sweep.line}: {error}" if spec.sweep else str(error)) from None
-
-
-def _warn(spec: JobSpec, contents: Contents, options: LaunchOptions, display: Display) -> None:
-    if options.max_restarts and not spec.elastic:
-        display.say("warning: --max-restarts has no effect, because only elastic jobs restart members.")
-    if contents.ignored:
-        display.say(contents.ignored)
 
 
 def _record_output(records: Records, spec: JobSpec, contents: Contents, display: Display) -> None:

@@ -55,7 +55,8 @@ class QueuedStart:
         self._plan = plan
         named = {machine: answers[machine] for machine in machines}
         count = len(plan.lines) if plan else 1
-        self._placement = place_in_queue(named, options.demand(contents), cluster.calls.me.name, count)
+        demand = options.guard_variables(options.demand(contents), cluster, named)
+        self._placement = place_in_queue(named, demand, cluster.calls.me.name, count)
 
     def assign(self, job_id: str) -> tuple[dict[str, object], list[Machine]]:
         keeper, backup = self._placement.keeper, self._placement.backup
@@ -76,7 +77,8 @@ class QueuedStart:
         preflight.check_processes(specs[0], self.answers, display.say)
         keys = [machine.key for machine in placement.addressed]
         launches = [seal_instruction(cluster.keys, keys, spec) for spec in specs]
-        infos = [_info(cluster, spec) for spec in specs]
+        me = cluster.calls.me.peer, cluster.calls.me.name
+        infos = [spec.status(*me, JobState.QUEUED, workers=[], arguments=spec.arguments) for spec in specs]
         watch = Watch(cluster, infos[0], self.answers, is_sweep=plan is not None)
         session = Session(watch, display, plan.lines if plan else None)
         with session.interrupts.catching():
@@ -106,11 +108,6 @@ def survey_for_queue(cluster: Cluster, machines: list[Machine]) -> Answers:
     survey = Survey(cluster, dict.fromkeys([*machines, *cluster.machines]))
     survey.of_connected()
     return survey.until(lambda answers: any(isinstance(answers[named], WorkerStatus) for named in machines))
-
-
-def _info(cluster: Cluster, spec: JobSpec) -> JobStatus:
-    me = cluster.calls.me
-    return spec.status(me.peer, me.name, JobState.QUEUED, workers=[], arguments=spec.arguments)
 
 
 def _describe(specs: Sequence[JobSpec], size: int) -> str:
