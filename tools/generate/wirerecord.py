@@ -51,7 +51,7 @@ NOT_MESSAGES = (
 # All of their data classes, enums and constants are part of the protocol.
 FORMAT_MODULES = ("fabric.wire.*", "base.types", "base.digests", "fabric.store.listing")
 # These constants in FORMAT_MODULES affect only the process that uses them.
-TUNING = re.compile(r"wire\.floats\.(?!BYTE_PLANES)|types\.(?!DTYPES)")
+TUNING = re.compile(r"wire\.floats\.(?!WIDTHS)|types\.(?!DTYPES)")
 # Payloads that are plain dicts. The record has the keys of all dicts that are written out in their modules.
 UNTYPED = {
     "the peer's status": ("fabric.core.*", "fabric.daemon.*", "fabric.memory.*"),

@@ -1,36 +1,34 @@
 """Lossless compression of floating-point data.
 
 The elements of a gradient have similar magnitudes, so the bytes that hold their signs and exponents are
-similar, and Huffman coding shrinks them to a third. The other bytes are noise unless most elements are
-zero.
+similar, and Huffman coding shrinks them to a third. Under autocast, a float32 gradient has only the precision
+of bfloat16 or float16, so its lowest bytes are zero. In a sum of a few such gradients, they mostly still are.
 
-Each element is therefore split into byte planes: its lower half, the lower half of the remainder, and so on
-down to two single bytes. Each plane is stored contiguously for all elements (the shuffle filter of HDF5 and
-Blosc) and is compressed if that helps. This saves a sixth for float32 and a third for bfloat16.
+The elements are therefore split into *planes*, one for each of their bytes (the shuffle filter of HDF5 and
+Blosc). Each plane is compressed if that helps.
 
 Format: the stored length of each plane (u32, least significant plane first), followed by the planes. A
-plane that has its full length is uncompressed. A shorter one is a single Zstandard frame that includes its
-content size (RFC 8878).
+plane of length 0 has only zeros, and one that has its full length is uncompressed. A shorter one is a single
+Zstandard frame that includes its content size (RFC 8878).
 """
 
 from __future__ import annotations
 
 import struct
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import zstandard
 
 from frogzmq.errors import WireError
 
-BYTE_PLANES = {2: ((0, 1), (1, 1)), 4: ((0, 2), (2, 1), (3, 1)), 8: ((0, 4), (4, 2), (6, 1), (7, 1))}
-"""Maps an element size to the ``(offset, size)`` of each of its planes, in bytes."""
-WIDTHS = tuple(BYTE_PLANES)
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+Plane: TypeAlias = "NDArray[Any] | None"  # None if it has only zeros
+
+WIDTHS = (2, 4, 8)  #: The sizes of the elements that can be compressed, in bytes.
 MAX_COMPRESSED_RATIO = 0.95  #: A chunk that does not shrink below this ratio is sent uncompressed.
-# All planes are compressed if the lowest plane is zero in more than one in SPARSE_ONE_IN elements, as
-# estimated from evenly spaced elements. In all other cases, only the most significant plane is compressed.
-SPARSE_ONE_IN = 4
-SAMPLE_ELEMENTS = 1024
-MIN_SAMPLE_STRIDE = 15
-DENSE_PARAMS = zstandard.ZstdCompressionParameters(
+HUFFMAN_PARAMS = zstandard.ZstdCompressionParameters(
     strategy=zstandard.STRATEGY_FAST,
     window_log=16,
     chain_log=6,
@@ -44,7 +42,6 @@ DENSE_PARAMS = zstandard.ZstdCompressionParameters(
 """Zstandard settings with almost no match search, because exponents do not form repeated sequences. They are
 three times as fast as level 1, and the output is smaller.
 """
-SPARSE_PARAMS = zstandard.ZstdCompressionParameters.from_level(1, write_content_size=1, write_checksum=0)
 
 
 def compress_floats(data: bytes | memoryview, width: int) -> memoryview | None:
@@ -54,30 +51,25 @@ def compress_floats(data: bytes | memoryview, width: int) -> memoryview | None:
     count, remainder = divmod(len(data), width)
     if remainder or not count:
         return None
-    planes = BYTE_PLANES[width]
-    stride = max(count // SAMPLE_ELEMENTS, MIN_SAMPLE_STRIDE) | 1  # odd, so that it covers all columns
-    sample = np.ndarray((count,), f"<u{planes[0][1]}", data, 0, (width,))[::stride]
-    is_sparse = SPARSE_ONE_IN * (len(sample) - np.count_nonzero(sample)) > len(sample)
-    compressor = zstandard.ZstdCompressor(compression_params=SPARSE_PARAMS if is_sparse else DENSE_PARAMS)
-    position = 4 * len(planes)
-    out = np.empty(position + len(data), np.uint8).data
-    for index, (offset, size) in enumerate(planes):
-        plane = out[position : position + count * size]
+    element = f"<u{width}"
+    used_bits = int(np.bitwise_or.reduce(np.frombuffer(data, element)))
+    compressor = zstandard.ZstdCompressor(compression_params=HUFFMAN_PARAMS)
+    planes: list[bytes | memoryview] = []
+    for offset, is_used in enumerate(used_bits.to_bytes(width, "little")):
+        if not is_used:
+            planes.append(b"")
+            continue
         # Read whole elements from the plane's offset and truncate them, because numpy vectorizes that cast
         # but not a strided copy. The last read would extend past the data.
-        np.frombuffer(plane, f"<u{size}")[:-1] = np.frombuffer(data, f"<u{width}", count - 1, offset)
-        plane[-size:] = bytes(data[-width:])[offset : offset + size]
-        length = len(plane)
-        if is_sparse or index == len(planes) - 1:
-            compressed = compressor.compress(plane)
-            if len(compressed) < length:
-                length = len(compressed)
-                plane[:length] = compressed
-        struct.pack_into("<I", out, 4 * index, length)
-        position += length
-    if position >= MAX_COMPRESSED_RATIO * len(data):
+        plane = np.empty(count, np.uint8)
+        plane[:-1] = np.frombuffer(data, element, count - 1, offset)
+        plane[-1] = data[offset - width]
+        compressed = compressor.compress(plane.data)
+        planes.append(compressed if len(compressed) < count else plane.data)
+    parts = [struct.pack(f"<{width}I", *map(len, planes)), *planes]
+    if sum(map(len, parts)) >= MAX_COMPRESSED_RATIO * len(data):
         return None
-    return memoryview(bytes(out[:position])) if is_sparse else out[:position]  # frees a mostly unused buffer
+    return memoryview(b"".join(parts))
 
 
 def decompress_floats(compressed: bytes | memoryview, width: int, size: int) -> memoryview:
@@ -85,26 +77,36 @@ def decompress_floats(compressed: bytes | memoryview, width: int, size: int) -> 
     import numpy as np
 
     view = memoryview(compressed)
-    planes = BYTE_PLANES.get(width, ())
-    position = 4 * len(planes)
-    if not planes or size <= 0 or size % width or len(view) < position:
+    position = 4 * width
+    if width not in WIDTHS or size <= 0 or size % width or len(view) < position:
         raise WireError(
             f"{len(view)} compressed bytes cannot expand to {size} bytes with element size {width}."
         )
-    lengths = struct.unpack_from(f"<{len(planes)}I", view)
+    lengths = struct.unpack_from(f"<{width}I", view)
     count = size // width
-    if position + sum(lengths) != len(view):
+    if position + sum(lengths) != len(view) or max(lengths) > count:
         raise WireError(f"The compressed chunk has {len(view)} bytes, but its plane lengths are {lengths}.")
-    out = np.empty(size, np.uint8).data
-    for (offset, plane_width), length in zip(planes, lengths, strict=True):
-        plane: bytes | memoryview = view[position : position + length]
-        if length != count * plane_width:
-            plane = _decompress_plane(plane, count * plane_width)
-        # The lowest plane is widened to whole elements, which is faster than a strided copy.
-        target = np.ndarray((count,), f"<u{plane_width if offset else width}", out, offset, (width,))
-        target[:] = np.frombuffer(plane, f"<u{plane_width}")
+    planes: list[Plane] = []
+    for length in lengths:
+        stored: bytes | memoryview = view[position : position + length]
         position += length
-    return out
+        if 0 < length < count:
+            stored = _decompress_plane(stored, count)
+        planes.append(np.frombuffer(stored, np.uint8) if length else None)
+    while len(planes) > 1:
+        planes = [_join(low, high) for low, high in zip(planes[::2], planes[1::2], strict=True)]
+    return memoryview(bytearray(size)) if planes[0] is None else planes[0].data.cast("B")
+
+
+def _join(low: Plane, high: Plane) -> Plane:
+    """Return a plane whose elements have these two halves. Shifting is faster than a strided copy."""
+    if high is None:
+        return None if low is None else low.astype(f"<u{2 * low.itemsize}")
+    joined = high.astype(f"<u{2 * high.itemsize}")
+    joined <<= 8 * high.itemsize
+    if low is not None:
+        joined |= low
+    return joined
 
 
 def _decompress_plane(plane: bytes | memoryview, size: int) -> bytes:

@@ -234,6 +234,9 @@ class StepReport(MetricsModel):
     stream_digest: U63 | None = None  #: As in a ``Position``, up to the step's last sample.
     speed: PerSecond  #: Samples per second; 0 if unknown.
     pace: StreamingPace | None = None  #: If it is set, the plans follow it instead of ``speed``.
+    lone_speed: PerSecond = (
+        0.0  #: Samples per second of whole steps when it was last alone; 0 if it never was.
+    )
     step_s: float = 0.0  #: The duration of its previous step; 0 if there is none.
     waited_s: float = 0.0  #: The part of ``step_s`` that it spent in the exchange.
     overhead_s: float = 0.0  #: The part of ``step_s`` outside the exchange that it spent copying gradients.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from itertools import product
 
 import numpy as np
 import pytest
@@ -77,13 +78,56 @@ def test_decompressing_to_zero_bytes_is_rejected(width: int) -> None:
         decompress_floats(bytes(16), width, 0)
 
 
+def autocast_gradient(seed: int, count: int = 20_000) -> np.ndarray:
+    bits = np.random.default_rng(seed).standard_normal(count).astype("<f4").view("<u4")
+    return (bits & 0xFFFF0000).view("<f4")
+
+
 def test_planes_are_stored_as_the_protocol_specifies() -> None:
-    data = noise("<f4", 5001)
+    data = autocast_gradient(0, 5001).tobytes()
     columns = np.frombuffer(data, np.uint8).reshape(-1, 4)
     compressed = bytes(compress_floats(data, 4))
-    assert struct.unpack_from("<3I", compressed) == (10_002, 5001, len(compressed) - 15_015)
-    assert compressed[12:15_015] == columns[:, :2].tobytes() + columns[:, 2].tobytes()
-    assert zstandard.decompress(compressed[15_015:]) == columns[:, 3].tobytes()
+    assert struct.unpack_from("<4I", compressed) == (0, 0, 5001, len(compressed) - 5017)
+    assert compressed[16:5017] == columns[:, 2].tobytes()
+    assert zstandard.decompress(compressed[5017:]) == columns[:, 3].tobytes()
+
+
+@pytest.mark.parametrize(("terms", "max_ratio"), [(1, 0.35), (2, 0.45), (4, 0.5), (16, 0.6)])
+def test_a_sum_of_autocast_gradients_costs_only_its_significant_bits(terms: int, max_ratio: float) -> None:
+    data = sum(map(autocast_gradient, range(terms))).tobytes()
+    compressed = compress_floats(data, 4)
+    assert len(compressed) < max_ratio * len(data)
+    assert decompress_floats(compressed, 4, len(data)) == data
+
+
+@pytest.mark.parametrize("width", WIDTHS)
+def test_any_planes_can_be_omitted(width: int) -> None:
+    columns = np.random.default_rng(0).integers(1, 4, (500, width), dtype=np.uint8)
+    for is_used in product((0, 1), repeat=width):
+        data = (columns * np.array(is_used, np.uint8)).tobytes()
+        compressed = compress_floats(data, width)
+        assert [min(length, 1) for length in struct.unpack_from(f"<{width}I", compressed)] == list(is_used)
+        assert decompress_floats(compressed, width, len(data)) == data
+
+
+FRAME = zstandard.compress(bytes(100))
+
+
+@pytest.mark.parametrize(
+    ("lengths", "body"),
+    [
+        ((101, 0), bytes(101)),
+        ((100, 0), bytes(99)),
+        ((0, 0), b"x"),
+        ((50, 0), bytes(50)),
+        ((len(FRAME) - 1, 0), FRAME[:-1]),
+        ((len(FRAME) + 1, 0), FRAME + b"x"),
+    ],
+    ids=["long plane", "short body", "trailing byte", "no frame", "cut frame", "byte after the frame"],
+)
+def test_malformed_planes_are_rejected(lengths: tuple[int, int], body: bytes) -> None:
+    with pytest.raises(WireError):
+        decompress_floats(struct.pack("<2I", *lengths) + body, 2, 200)
 
 
 @pytest.mark.parametrize("width", WIDTHS)

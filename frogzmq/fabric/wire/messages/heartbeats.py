@@ -81,6 +81,7 @@ class Startup:
     timeout_s: float = 0.0  #: How long the member waits for a step.
     machines: tuple[Count, Count] | None = None  #: The member's ``nnodes``; None if it accepts the team's.
     imported: bool = False  #: Whether the initial state was written by ``torch.distributed.checkpoint``.
+    cores: Name = ""  #: Digest of the machine and the cores on which it computes; empty with an accelerator.
 
 
 @dataclass(frozen=True)
