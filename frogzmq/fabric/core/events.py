@@ -414,6 +414,13 @@ class UplinkSample:
 
 
 @dataclass(slots=True)
+class FastLinkFound:
+    """The link to a peer has recently carried a rate at which compression does not pay."""
+
+    peer: PeerId
+
+
+@dataclass(slots=True)
 class DistanceMeasured:
     """A probe of the `SiteFinder` has ended, so this machine's neighbors may have changed."""
 
@@ -457,6 +464,7 @@ Event: TypeAlias = (
     | PieceReduced
     | ResultHashed
     | UplinkSample
+    | FastLinkFound
     | DistanceMeasured
     | PeerUp
     | PeerDown

@@ -120,6 +120,7 @@ class PeerCore:
             **self.exchange.events,
             events.RankJoined: self._on_rank_joined,
             events.UplinkSample: self._groups.on_uplink_sample,
+            events.FastLinkFound: self._groups.on_fast_link,
             events.DistanceMeasured: self._groups.on_distance_measured,
             events.ChunkReceived: self._on_chunk,
             events.ChunkRejected: self._on_chunk_rejected,

@@ -505,7 +505,7 @@ def test_neighbors_are_reported_from_three_machines_up_to_a_full_table(count, re
 
 @pytest.mark.parametrize(("count", "assumed_bps"), [(2, LAN_BPS), (3, INTERNET_BPS)])
 def test_only_two_unmeasured_machines_get_the_chunks_of_a_lan(count, assumed_bps):
-    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1 << 20,))
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "int32", (1 << 20,))
     pieces = {
         uplink: group_of(count, uplink).plans.local_plan(1, descriptor).plan.num_pieces
         for uplink in (0.0, LAN_BPS, INTERNET_BPS)

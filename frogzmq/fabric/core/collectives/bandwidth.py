@@ -21,13 +21,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from frogzmq.base.types import Descriptor, OpKind
+from frogzmq.base.types import Descriptor, OpKind, PeerId
 from frogzmq.fabric.core.collectives.sites import GroupSites
 from frogzmq.fabric.core.connections.contact import AMPLE_BPS, AMPLE_MIN_BPS
 from frogzmq.fabric.core.connections.sites import SiteFinder
 from frogzmq.fabric.core.effects import Effect, Send
 from frogzmq.fabric.core.group_state import FINAL_WATERMARK, GroupState
-from frogzmq.fabric.core.plan.build import is_sharded, make_plan, uses_sites
+from frogzmq.fabric.core.plan.build import is_sharded, make_plan, may_compress, uses_sites
 from frogzmq.fabric.core.plan.chunk_size import slowest_rate
 from frogzmq.fabric.core.plan.local import LocalPlan
 from frogzmq.fabric.core.plan.routes import Sites
@@ -76,6 +76,7 @@ unequal shares and the rates differ by less than a factor of `WRONG_RATE_FACTOR`
 # A link with spare capacity is assumed to be this many times the fastest measured link.
 SPARE_CAPACITY_FACTOR = 1.25
 ASSUMED_RATE_DISCOUNT = 1.5  # An assumed rate may be too high by this factor, so early decisions discount it.
+FAST_LINK_BPS = SPARE_CAPACITY_FACTOR * AMPLE_BPS  # The rate in the table for a link that has proved fast.
 MAX_CACHED_PLANS = 256  # Cached plans per table.
 # Limits the total pieces in all cached plans. Plans with uneven splits rarely repeat and may be large.
 MAX_CACHED_PIECES = 1 << 16
@@ -157,8 +158,8 @@ class GroupPlans:
         # Oldest first. An older table is kept while operations may still use it.
         self.tables = [BandwidthTable(0, 0, declared)]
         self.latest_rates = list(declared)  # On the coordinator, the latest rate of each machine.
-        # Whether measurements can change the table. With one or two machines, shares make no difference.
-        self.adaptive = 2 < len(declared) <= limits.BANDWIDTH_ROWS
+        # Whether measurements can change the table.
+        self.adaptive = 1 < len(declared) <= limits.BANDWIDTH_ROWS
         # Two machines keep each other's links busy with chunks of any size, so they count as a LAN.
         self._is_lan = len(declared) <= 2
         self.hold_from: float = math.inf  # The first operation that must wait for the next table.
@@ -255,8 +256,20 @@ class GroupPlans:
 
     def on_measurement(self, rate: float, now: float, out: list[Effect]) -> None:
         """Handle a measurement of this machine's bandwidth, in bits per second."""
-        if not self.adaptive:
-            return
+        if self.adaptive and len(self.group.hosts) > 2:
+            self._report(rate, now, out)
+
+    def on_fast_link(self, peer: PeerId, now: float, out: list[Effect]) -> None:
+        """Make a group of two machines plan for a link that is too fast to compress.
+
+        Measurements cannot tell that, because compression can leave a much slower link with spare capacity.
+        """
+        group = self.group
+        is_pair = len(group.hosts) == 2 and peer in group.host_of
+        if is_pair and may_compress(slowest_rate(self.tables[-1].rates, is_lan=True)):
+            self._report(FAST_LINK_BPS, now, out)
+
+    def _report(self, rate: float, now: float, out: list[Effect]) -> None:
         if self.group.my_host == 0:
             self._record_rate(0, rate, now)
         elif (
@@ -366,7 +379,10 @@ class GroupPlans:
                 return True
             pairs = zip(current.rates, rates, strict=True)
             return any(not old / SITE_CHANGE_FACTOR < new < old * SITE_CHANGE_FACTOR for old, new in pairs)
-        change = min(rates) / slowest_rate(current.rates, is_lan=self._is_lan)
+        slowest = slowest_rate(current.rates, is_lan=self._is_lan)
+        if len(rates) == 2:  # Shares make no difference, and neither does the size of chunks.
+            return may_compress(min(rates)) != may_compress(slowest)
+        change = min(rates) / slowest
         if not 1 / SLOWEST_CHANGE_FACTOR < change < SLOWEST_CHANGE_FACTOR:
             return True
         shares = shares_if_worthwhile(rates)

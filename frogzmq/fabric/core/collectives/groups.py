@@ -118,6 +118,9 @@ class GroupRegistry:
                 lambda group: group.plans.on_measurement(self.uplink.rate, now, out), now, out
             )
 
+    def on_fast_link(self, event: events.FastLinkFound, now: float, out: list[Effect]) -> None:
+        self._for_each_group(lambda group: group.plans.on_fast_link(event.peer, now, out), now, out)
+
     def on_distance_measured(self, _: events.DistanceMeasured, now: float, out: list[Effect]) -> None:
         self._for_each_group(lambda group: group.plans.refresh_sites(now, out), now, out)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from frogzmq.base.types import REDUCING, Descriptor, Mode, OpKind, Order
+from frogzmq.base.types import DTYPES, REDUCING, Descriptor, Mode, OpKind, Order
 from frogzmq.errors import Mismatch
+from frogzmq.fabric.core.connections.contact import AMPLE_BPS
 from frogzmq.fabric.core.plan.chunk_size import best_chunk_bytes
 from frogzmq.fabric.core.plan.layouts import gather_layout, scatter_layout
 from frogzmq.fabric.core.plan.model import (
@@ -31,9 +32,9 @@ from frogzmq.fabric.wire.blocks import BLOCK_BYTES
 from frogzmq.fabric.wire.limits import CHUNK_BYTES
 
 # All machines must make identical plans, so increment this whenever the planning rules change.
-PLAN_VERSION = 8
+PLAN_VERSION = 9
 TWO_HOST_SHARD_BYTES = 2 << 20
-"""The minimum size at which an all_reduce between two machines is sharded.
+"""The minimum size at which an all_reduce between two machines is sharded, unless it may be compressed.
 
 Both modes send the same number of bytes, but sharding reduces each byte once instead of twice. The results of
 one half are sent while the inputs of the other half arrive, so sharding adds no time if sending half the
@@ -61,10 +62,28 @@ def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: in
 
 
 def is_sharded(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> bool:
-    """Return whether the operation is divided among owners, which makes its plan depend on bandwidth."""
+    """Return whether the operation can be divided among owners, which makes its plan depend on bandwidth."""
     if descriptor.kind in (*GATHER_KINDS, *SCATTER_KINDS, OpKind.BARRIER):
         return False
     return resolve_mode(descriptor, hosts, mode, small_bytes) == Mode.SHARD
+
+
+def may_compress(rate_bps: float) -> bool:
+    """Return whether a link is slow enough that its machines may compress floats.
+
+    `AMPLE_BPS` only says that the link has had spare capacity, which may be due to compression.
+    """
+    return rate_bps <= AMPLE_BPS
+
+
+def _exchanges_parts(descriptor: Descriptor, parts: int, rate_bps: float | None) -> bool:
+    """Return whether an all_reduce in mode `auto` is `faithful` at any size.
+
+    Two machines send as many values either way, but a gradient has fewer significant bits than a sum of two.
+    It is therefore smaller when compressed, and takes half the time to compress.
+    """
+    is_float = DTYPES[descriptor.dtype].kind in ("float", "half", "complex")
+    return parts == 2 and is_float and rate_bps is not None and may_compress(rate_bps)
 
 
 def uses_sites(descriptor: Descriptor, mode: Mode, small_bytes: int) -> bool:
@@ -119,6 +138,8 @@ def make_plan(  # noqa: PLR0913 - most arguments are keywords
         raise Mismatch(f"{descriptor.describe()}: {problem}")
     resolved_mode = resolve_mode(descriptor, len(hosts), mode, small_bytes)
     parts = make_parts(descriptor, hosts, order)
+    if mode == Mode.AUTO and len(hosts) == 2 and _exchanges_parts(descriptor, len(parts), rate_bps):
+        resolved_mode = Mode.FAITHFUL
     largest = max(descriptor.input_bytes(part.ranks[0], len(ranks)) for part in parts)
     if not uses_sites(descriptor, mode, small_bytes):
         sites = None

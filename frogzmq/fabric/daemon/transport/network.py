@@ -199,6 +199,7 @@ class PeerNetwork:
         rate = uplink.sample(now)
         self._sample_fast_link()
         self._find_fastest_links(now, now - previous_sample_at)
+        self._report_fast_links(now)
         transport.scheduler.update_rate(now)
         transport.add_lanes(uplink.lossy_hosts)
         for peer in transport.peers_at(uplink.progressing_hosts | transport.scheduler.backlogged_hosts()):
@@ -246,6 +247,11 @@ class PeerNetwork:
         for host, nbytes in self.uplink.acked_bytes.items():
             if 8 * nbytes > HASHING_BPS * elapsed_s:
                 self._fast_until[host] = now + FAST_LINK_TTL_S
+
+    def _report_fast_links(self, now: float) -> None:
+        hosts = frozenset(host for host, until in self._fast_until.items() if now < until)
+        for peer in self.transport.peers_at(hosts):
+            self.driver.feed(events.FastLinkFound(PeerId(peer)))
 
     def count_sent(self, now: float) -> None:
         """Report to the core the bytes sent to each peer since the last call. Used only to display rates."""

@@ -12,10 +12,10 @@ from support.simulation.cluster import Cluster
 from support.simulation.network import LinkModel
 from support.simulation.sites import guess
 
-from frogzmq.base.types import Descriptor, Mode, OpKind, ReduceOp
+from frogzmq.base.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.fabric.core.collectives.group import Group
 from frogzmq.fabric.core.connections.contact import AMPLE_MIN_BPS
-from frogzmq.fabric.core.events import UplinkSample
+from frogzmq.fabric.core.events import FastLinkFound, UplinkSample
 from frogzmq.fabric.core.plan.shares import owner_shares
 
 
@@ -35,6 +35,51 @@ def tables(cluster: Cluster) -> list[tuple[int, int, list[float]]]:
 
 
 HOME_UPLINKS = {"A": 100e6, "B": 20e6, "C": 50e6}
+LARGE_NUMEL = 600_000
+
+
+def modes(cluster: Cluster, seq: int, descriptor: Descriptor) -> set[Mode]:
+    return {group(cluster, name).plans.local_plan(seq, descriptor).plan.mode for name in cluster.peers}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "order", "dtype", "expected"),
+    [
+        ([1, 1], Order.MACHINE, "float32", Mode.FAITHFUL),
+        ([2, 2], Order.MACHINE, "bfloat16", Mode.FAITHFUL),
+        ([1, 1], Order.MACHINE, "int32", Mode.SHARD),
+        ([2, 2], Order.RANK, "float32", Mode.SHARD),
+        ([1, 1, 1], Order.MACHINE, "float32", Mode.SHARD),
+    ],
+)
+def test_two_machines_exchange_their_parts_if_that_compresses_better(ranks, order, dtype, expected) -> None:
+    cluster = Cluster(ranks, order=order)
+    cluster.join()
+    assert modes(cluster, 1, Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, dtype, (1 << 22,))) == {expected}
+
+
+@pytest.mark.integration
+def test_two_machines_begin_to_shard_at_the_same_op_once_their_link_has_proved_fast() -> None:
+    cluster = Cluster([1, 1], link=LinkModel(delay_s=0.02))
+    cluster.join()
+    descriptor = all_reduce_of(LARGE_NUMEL)
+    a, b = cluster.peers.values()
+    measure_uplinks(cluster, {"A": math.inf, "B": math.inf})  # spare capacity proves nothing
+    cluster.world.advance(10)
+    assert modes(cluster, 1, descriptor) == {Mode.FAITHFUL}
+    a.event(FastLinkFound(b.core.me.peer))
+    b.event(FastLinkFound(a.core.me.peer))
+    for seed in range(8):
+        data = random_inputs(2, LARGE_NUMEL, seed)
+        seq = cluster.post_all(descriptor, data)
+        cluster.run(seq)
+        cluster.world.advance(0.05)
+        assert (
+            cluster.results[0][seq] == cluster.results[1][seq] == expected_result(cluster, descriptor, data)
+        )
+    assert len({repr(table) for table in tables(cluster)}) == 1
+    assert tables(cluster)[0][1] > 1
+    assert modes(cluster, seq, descriptor) == {Mode.SHARD}
 
 
 @pytest.mark.integration
