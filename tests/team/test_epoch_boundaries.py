@@ -192,8 +192,23 @@ def test_a_stateless_sampler_skips_the_earlier_epochs(monkeypatch, make, options
     monkeypatch.setattr(type(sampler), "__iter__", lambda self: draws.append(1) or iterate(self))
     source = make_source(ROWS, 0, False, OPTIONS[options](sampler))
     for epoch in (1000, 0, 1001, 0):
-        source.batch_ends(epoch)
+        source.order_digest(epoch)
     assert len(draws) == 3
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("sampler", [RandomSampler(ROWS), RandomSampler(ROWS, num_samples=101)])
+def test_a_plain_batch_sampler_has_the_order_that_iterating_over_it_gives(sampler, drop_last):
+    subclass = type("BatchSampler", (BatchSampler,), {})
+    plain, iterated = (
+        make_source(ROWS, 5, False, {"batch_sampler": kind(sampler, 7, drop_last)})
+        for kind in (BatchSampler, subclass)
+    )
+    assert (plain.length, plain.description) == (iterated.length, iterated.description)
+    for epoch in (0, 1):
+        assert plain.batch_ends(epoch).tolist() == iterated.batch_ends(epoch).tolist()
+        assert plain.indices(epoch, [(0, plain.length)]) == iterated.indices(epoch, [(0, plain.length)])
+        assert plain.order_digest(epoch) == iterated.order_digest(epoch)
 
 
 def train(make_sampler, seed, checkpoint=None, exchange="exact"):

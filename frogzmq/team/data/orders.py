@@ -8,6 +8,7 @@ import random
 import sys
 import zlib
 from abc import ABC, abstractmethod
+from array import array
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import chain, islice
@@ -29,6 +30,7 @@ _MIN_CACHED_EPOCHS = 2
 _MAX_CACHED_EPOCHS = 256
 _CACHED_INDICES = 1 << 21
 _MAX_BATCHES_PER_SAMPLE = 100  # in one epoch of a batch sampler
+_CHECKED_AT_ONCE = 1 << 12  # indices of a sampler
 _RANDOM_SAMPLERS = (data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler)
 _STATELESS_SAMPLERS = (data.SequentialSampler, data.DistributedSampler, *_RANDOM_SAMPLERS)
 _GLOBAL_GENERATORS = (torch.default_generator, np.random.mtrand._rand, random._inst)
@@ -133,6 +135,36 @@ class _ScriptOrder(ShuffledOrder, ABC):
     def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
         """Return the order that ``sampler``, which is the script's or a copy, yields in ``epoch``."""
 
+    def _checked_order(self, parts: Iterable[list[Any]]) -> Indices:
+        """Concatenate lists of indices, without keeping a Python object for each index."""
+        indices = array("q")
+        for part in parts:
+            try:
+                indices.fromlist(part)
+            except (TypeError, OverflowError):
+                for item in part:
+                    self._check_index(item)
+                raise
+        order = np.frombuffer(indices, np.int64)
+        if len(order):
+            self._check_index(order.max())
+            self._check_index(order.min())
+        return order
+
+    def _check_index(self, item: Any) -> None:
+        try:
+            index = operator.index(item)
+        except TypeError:
+            raise ConfigError(
+                f"The sampler ({self._name}) yielded a {type(item).__name__} instead of an integer index. To "
+                "use a batch sampler, pass it as batch_sampler, with whole_batches=True."
+            ) from None
+        if not 0 <= index < self._dataset_length:
+            raise ConfigError(
+                f"The sampler ({self._name}) yielded index {index}, which is out of range for a dataset of "
+                f"{self._dataset_length} samples. Create the sampler for the dataset passed to batches()."
+            )
+
 
 class SamplerOrder(_ScriptOrder):
     """The indices that the user's sampler yields."""
@@ -140,13 +172,15 @@ class SamplerOrder(_ScriptOrder):
     def __init__(self, sampler: Any, dataset: Any, seed: int) -> None:
         super().__init__(sampler, dataset, _checked_length(sampler), seed)
         self.description = f"{self.length} samples from {self._name[:48]} with seed {seed}"
-        if (copied := copy_sampler(sampler, dataset)) is not None:
+        self._is_valid = _is_known_to_be_valid(sampler, dataset)
+        if not self._is_valid and (copied := copy_sampler(sampler, dataset)) is not None:
             self._draw_from(copied, 0)  # reports an invalid sampler before this member joins the team
 
     def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
         with _drawing([sampler], self._seed, epoch):
-            items = islice(sampler, self.length + 1)  # the sampler may be infinite
-            order = _checked_indices(items, self._name, self._dataset_length)
+            # Another sampler may be infinite. At its end, a RandomSampler would shuffle once more.
+            items = islice(sampler, self.length if self._is_valid else self.length + 1)
+            order = self._checked_order(iter(lambda: list(islice(items, _CHECKED_AT_ONCE)), []))
         if len(order) != self.length:
             actual = "more" if len(order) > self.length else len(order)
             raise ConfigError(
@@ -184,21 +218,28 @@ class BatchSamplerOrder(_ScriptOrder):
         for part in samplers:
             _reject_replicas(part)
         limit = _MAX_BATCHES_PER_SAMPLE * self._dataset_length  # the sampler may be infinite
+        sizes: list[int] = []
+        row_sizes: list[int] = []
+
+        def flat_batches() -> Iterator[list[Any]]:
+            for batch in map(self._checked_batch, islice(sampler, limit + 1)):
+                indices = batch
+                if isinstance(batch[0], list):  # a packing sampler groups the indices of a batch into rows
+                    row_sizes.extend(map(len, batch))
+                    indices = list(chain.from_iterable(batch))
+                sizes.append(len(indices))
+                yield indices
+
         with _drawing(samplers, self._seed, epoch):
-            batches = [self._checked_batch(batch) for batch in islice(sampler, limit + 1)]
-        if not 0 < len(batches) <= limit:
+            order = self._checked_order(flat_batches())
+        if not 0 < len(sizes) <= limit:
             raise ConfigError(
-                f"The batch sampler ({self._name}) yielded {'too many' if batches else 'no'} batches in "
+                f"The batch sampler ({self._name}) yielded {'too many' if sizes else 'no'} batches in "
                 f"epoch {epoch}. It must yield between 1 and {limit} each time that it is iterated over."
             )
-        row_ends = None
-        if isinstance(batches[0][0], list):  # a packing sampler groups the indices of a batch into rows
-            row_ends = np.cumsum([len(row) for batch in batches for row in batch], dtype=np.int64)
-            batches = [list(chain.from_iterable(batch)) for batch in batches]
-        order = _checked_indices(chain.from_iterable(batches), self._name, self._dataset_length)
-        ends = np.cumsum([len(batch) for batch in batches], dtype=np.int64)
-        arrays = [order, ends] if row_ends is None else [order, ends, row_ends]
-        return _Epoch(order, _digest(np.concatenate(arrays)), ends, row_ends)
+        ends = np.cumsum(sizes, dtype=np.int64)
+        row_ends = np.cumsum(row_sizes, dtype=np.int64) if row_sizes else None
+        return _Epoch(order, _digest(order, ends, row_ends), ends, row_ends)
 
     def _checked_batch(self, batch: Any) -> list[Any]:
         if isinstance(batch, Iterable) and (indices := list(batch)):
@@ -206,6 +247,31 @@ class BatchSamplerOrder(_ScriptOrder):
         raise ConfigError(
             f"The batch sampler ({self._name}) yielded {batch!r}. It must yield non-empty lists of indices."
         )
+
+
+class EqualBatchesOrder(_ScriptOrder):
+    """The batches of a plain ``BatchSampler``, whose sizes are known without drawing an epoch."""
+
+    def __init__(self, batch_sampler: Any, dataset: Any, seed: int) -> None:
+        ends = np.arange(1, len(batch_sampler) + 1, dtype=np.int64) * batch_sampler.batch_size
+        self._ends: Indices = np.minimum(ends, len(batch_sampler.sampler))
+        super().__init__(batch_sampler.sampler, dataset, int(self._ends[-1]), seed)
+        self.description = f"{len(dataset)} samples in batches from BatchSampler with seed {seed}"
+
+    def batch_ends(self, epoch: int) -> Indices:
+        return self._ends
+
+    def _draw_from(self, sampler: Any, epoch: int) -> _Epoch:
+        with _drawing([sampler], self._seed, epoch):
+            order = np.fromiter(sampler, np.int64, self.length)
+        return _Epoch(order, _digest(order, self._ends))
+
+
+def batch_sampler_order(batch_sampler: Any, dataset: Any, seed: int) -> SampleOrder:
+    is_plain = type(batch_sampler) is data.BatchSampler
+    if is_plain and _is_known_to_be_valid(batch_sampler.sampler, dataset) and len(batch_sampler):
+        return EqualBatchesOrder(batch_sampler, dataset, seed)
+    return BatchSamplerOrder(batch_sampler, dataset, seed)
 
 
 class _Epoch(NamedTuple):
@@ -233,8 +299,18 @@ def copy_sampler(sampler: Any, dataset: Any) -> Any:
         return None
 
 
-def _digest(values: Indices) -> int:
-    return zlib.crc32(values.astype("<i8").tobytes())
+def _is_known_to_be_valid(sampler: Any, dataset: Any) -> bool:
+    """Return whether a sampler is certain to yield ``len(sampler)`` indices of the dataset."""
+    is_plain = type(sampler) in (data.SequentialSampler, data.RandomSampler)
+    return is_plain and 0 < len(sampler.data_source) <= len(dataset)
+
+
+def _digest(*parts: Indices | None) -> int:
+    digest = 0
+    for values in parts:
+        if values is not None:
+            digest = zlib.crc32(values.astype("<i8", copy=False).data, digest)
+    return digest
 
 
 @contextmanager
@@ -252,25 +328,6 @@ def _drawing(samplers: list[Any], seed: int, epoch: int) -> Iterator[None]:
             if hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(epoch)
         yield
-
-
-def _checked_indices(items: Iterable[Any], name: str, dataset_length: int) -> Indices:
-    def checked(item: Any) -> int:
-        try:
-            index = operator.index(item)
-        except TypeError:
-            raise ConfigError(
-                f"The sampler ({name}) yielded a {type(item).__name__} instead of an integer index. To use a "
-                "batch sampler, pass it as batch_sampler, with whole_batches=True."
-            ) from None
-        if not 0 <= index < dataset_length:
-            raise ConfigError(
-                f"The sampler ({name}) yielded index {index}, which is out of range for a dataset of "
-                f"{dataset_length} samples. Create the sampler for the dataset passed to batches()."
-            )
-        return index
-
-    return np.fromiter(map(checked, items), dtype=np.int64)
 
 
 def _reject_replicas(sampler: Any) -> None:

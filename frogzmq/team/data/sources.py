@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 from frogzmq.errors import ConfigError
 from frogzmq.team.data.base import Source
 from frogzmq.team.data.indexed import IndexedSource
-from frogzmq.team.data.orders import BatchSamplerOrder, SampleOrder, SamplerOrder, ShuffledOrder
+from frogzmq.team.data.orders import SampleOrder, SamplerOrder, ShuffledOrder, batch_sampler_order
 from frogzmq.team.data.streams import StreamSource
 
 _BATCHING_OPTIONS = ("batch_size", "drop_last", "in_order")
@@ -48,7 +48,7 @@ def make_source(dataset: Any, seed: int, shuffle: bool, options: dict[str, Any])
         return _make_stream_source(dataset, seed, batch_sampler if sampler is None else sampler, options)
     order: SampleOrder
     if batch_sampler is not None:
-        order = BatchSamplerOrder(batch_sampler, dataset, seed)
+        order = batch_sampler_order(batch_sampler, dataset, seed)
     elif sampler is not None:
         order = SamplerOrder(sampler, dataset, seed)
     elif shuffle:
