@@ -82,10 +82,12 @@ def _kind(node: Any) -> str:
     return type(node).__name__
 
 
-def _inputs(node: Any) -> list[tuple[Any, torch.Size]]:
+def _inputs(node: Any, *, with_leaves: bool = True) -> list[tuple[Any, torch.Size]]:
     """Return the nodes that computed a node's inputs, and the shapes of those. A nested tensor has none."""
     edges = [
-        (child, child._input_metadata[index]) for child, index in node.next_functions if child is not None
+        (child, child._input_metadata[index])
+        for child, index in node.next_functions
+        if child is not None and (with_leaves or _kind(child) != "AccumulateGrad")
     ]
     return [(child, torch.Size(() if info.is_nested_tensor else info.shape)) for child, info in edges]
 
@@ -200,8 +202,8 @@ def _selection(mean: Any) -> Any:
     for _ in range(_SELECTION_DEPTH):
         if node is None or _kind(node) in _SELECTIONS:
             return node
-        rows = [child for child, other in _inputs(node) if other[:1] == shape[:1]]
-        node = next((child for child in rows if _kind(child) != "AccumulateGrad"), None)
+        inputs = _inputs(node, with_leaves=False)
+        node = next((child for child, other in inputs if other[:1] == shape[:1]), None)
     return None
 
 
@@ -262,7 +264,8 @@ def read_terms(root: Any, samples: int = 1) -> list[Term]:
             is_alone = not (terms or waiting)
             terms.append(_divided(term, divisor) if is_alone and _kind(node) == "DivBackward0" else term)
             continue
-        inputs = _inputs(node)
+        # Any other node adds a plain term, so its leaves, of which there can be thousands, change nothing.
+        inputs = _inputs(node, with_leaves=_kind(node) in _SCALING or _kind(node) in _LINEAR)
         are_numbers = all(shape.numel() == 1 for _, shape in inputs)
         if are_numbers and _kind(node) in _SCALING and len(inputs) == 1:
             scale = max(scale, _scale_of(node, samples))

@@ -12,7 +12,7 @@ from torch import nn
 
 from frogzmq.backend.tensors.conversion import as_bytes
 from frogzmq.team.gradients import replica
-from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory
 from frogzmq.team.member import TeamMember
 from frogzmq.team.state.shared import SharedState
 
@@ -63,3 +63,17 @@ def test_bucket_is_reused_only_when_nothing_refers_to_it() -> None:
     assert second.eq(2).all()
     assert memory.empty(0, 1024, torch.float64).shape == (1024,)
     assert memory.empty(1, 0, torch.float32).shape == (0,)
+
+
+def test_a_gradient_of_a_result_keeps_its_values_when_later_steps_reuse_the_views() -> None:
+    memory, parameters = BucketMemory(), [torch.empty(3), torch.empty(2, 2)]
+
+    def step(value):
+        bucket = memory.empty(0, 7, torch.float32)
+        views = [view.fill_(value) for view in memory.borrow_views(0, bucket, parameters)]
+        return BucketedGradients(dict(zip("ab", views, strict=True)), dict.fromkeys("ab", bucket))
+
+    being_sent = step(1)["b"]
+    reused = step(2).borrowed["b"]
+    assert step(3).borrowed["b"] is reused
+    assert being_sent.tolist() == [[1, 1], [1, 1]]

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import mmap
 import weakref
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from frogzmq.backend.tensors.packing import unpack
 from frogzmq.base.platform.shared_memory import map_private
+
+
+@dataclass
+class _Block:
+    memory: mmap.mmap
+    dtype: torch.dtype
+    views: list[Tensor] | None = None
 
 
 class BucketMemory:
@@ -23,16 +33,52 @@ class BucketMemory:
     """
 
     def __init__(self) -> None:
-        self._unused: dict[int, mmap.mmap] = {}  # by bucket index
+        self._unused: dict[int, _Block] = {}  # by bucket index
+        self._latest = weakref.WeakValueDictionary[int, _Block]()
 
     def empty(self, index: int, numel: int, dtype: torch.dtype) -> Tensor:
         """Return an uninitialized flat tensor for the bucket with this index."""
         nbytes = numel * dtype.itemsize
         if not nbytes:
             return torch.empty(0, dtype=dtype, device="cpu")
-        memory = self._unused.pop(index, None)
-        if memory is None or len(memory) != nbytes:
-            memory = map_private(nbytes)
-        owner = np.frombuffer(memory, np.uint8)  # the tensor's storage keeps it alive
-        weakref.finalize(owner, self._unused.__setitem__, index, memory).atexit = False
+        block = self._unused.pop(index, None)
+        if block is None or (len(block.memory), block.dtype) != (nbytes, dtype):
+            block = _Block(map_private(nbytes), dtype)
+        self._latest[index] = block
+        owner = np.frombuffer(block.memory, np.uint8)  # the tensor's storage keeps it alive
+        weakref.finalize(owner, self._unused.__setitem__, index, block).atexit = False
         return torch.frombuffer(owner, dtype=dtype)
+
+    def borrow_views(self, index: int, bucket: Tensor, parameters: Sequence[Tensor]) -> list[Tensor]:
+        """Return a view for each parameter of the latest ``bucket``. They are valid only while that exists.
+
+        They are reused with the memory, because creating thousands of them takes longer than filling them.
+        """
+        if not bucket.numel():
+            return unpack(bucket, parameters)
+        block = self._latest[index]
+        if block.views is None:
+            block.views = unpack(torch.frombuffer(block.memory, dtype=block.dtype), parameters)
+        return block.views
+
+
+class BucketedGradients(Mapping[str, Tensor]):
+    """Gradients by name. Each keeps its bucket alive, whereas those in ``borrowed`` need this mapping."""
+
+    def __init__(self, borrowed: dict[str, Tensor], buckets: dict[str, Tensor]) -> None:
+        self.borrowed = borrowed
+        self._buckets = buckets  # by the name of each of their gradients
+
+    @property
+    def nbytes(self) -> int:
+        return sum(view.nbytes for view in self.borrowed.values())
+
+    def __getitem__(self, name: str) -> Tensor:
+        view = self.borrowed[name]
+        return self._buckets[name].as_strided(view.shape, view.stride(), view.storage_offset())
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.borrowed)
+
+    def __len__(self) -> int:
+        return len(self.borrowed)

@@ -11,7 +11,7 @@ estimate that all of them share, and corrects the sum on its device. With weight
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -22,7 +22,7 @@ from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.backend.tensors.conversion import Bytes, as_bytes
-from frogzmq.backend.tensors.packing import host_copies, unpack
+from frogzmq.backend.tensors.packing import host_copies
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client.group import GroupHandle
@@ -30,6 +30,7 @@ from frogzmq.fabric.client.handles import OpHandle
 from frogzmq.fabric.client.segments import Series
 from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.gather import ReportGatherer
+from frogzmq.team.gradients.buckets import BucketedGradients
 from frogzmq.team.gradients.filling import BucketFiller, FiniteSums
 from frogzmq.team.gradients.replica import Replica
 from frogzmq.team.protocol.encodings import BFLOAT16_BITS
@@ -74,7 +75,7 @@ class Encoding(NamedTuple):
 class Exchanged(NamedTuple):
     """The team's gradient is ``gradients`` times ``scale``. None stands for this member's own ``.grad``."""
 
-    gradients: dict[str, Tensor] | None
+    gradients: Mapping[str, Tensor] | None
     scale: float
     buffers: dict[str, Tensor]
     reports: list[StepReport]  # in rank order
@@ -112,7 +113,8 @@ class GradientExchange:
         self._ops = _Operations(group, sums_buckets=group.size > 1 and encoding.quantizer is None)
         self._filler = BucketFiller(unit / estimate, self._ops.send, checks=excludes_non_finite)
         self._buckets: Buckets = {}
-        self._gradients: dict[str, Tensor] = {}  # views of the buckets
+        self._gradients: dict[str, Tensor] = {}  # borrowed views of the buckets
+        self._bucket_of: dict[str, Tensor] = {}
         self._ready = replica.unused()  # no bucket waits for these
         self._sent_as_zero: set[str] = set()
         self._must_resend = False
@@ -130,10 +132,14 @@ class GradientExchange:
             return
         self._ready.add(name)
         self._filler.streams.add(replica.parameters[name])
-        buckets = replica.buckets
-        while len(self._buckets) < len(buckets) - 1 and self._ready.issuperset(buckets[len(self._buckets)]):
+        while self._is_next_bucket_ready():
             self._fill_next_bucket()
         self._filler.advance()
+
+    def _is_next_bucket_ready(self) -> bool:
+        buckets, index = self._replica.buckets, len(self._buckets)
+        # A bucket's last parameter usually gets its gradient last.
+        return index < len(buckets) - 1 and all(name in self._ready for name in reversed(buckets[index]))
 
     def flush(self) -> float:
         """Send the buckets that are being copied. Return by how long all buckets delayed the computation."""
@@ -185,7 +191,7 @@ class GradientExchange:
         for report in contributors:
             used |= int(report.used, 16)
         gradients = {name: self._gradients[name] for n, name in enumerate(replica.trainable) if used >> n & 1}
-        return Exchanged(gradients, scale, buffers, reports, weight)
+        return Exchanged(BucketedGradients(gradients, self._bucket_of), scale, buffers, reports, weight)
 
     def _complete_sum(self, reports: list[StepReport], unit: float, weight: float) -> float:
         """Leave the sum over the members in the buckets, and return the factor that makes it the mean."""
@@ -193,7 +199,7 @@ class GradientExchange:
         if self._needs_second_exchange(reports, scale):
             factor = unit / weight if reports[self._group.rank].finite else 0.0
             self._filler = BucketFiller(factor, self._ops.send, checks=False)
-            self._buckets, self._gradients = {}, {}
+            self._buckets, self._gradients, self._bucket_of = {}, {}, {}
             self._send_remaining_buckets()
             self._ops.wait()
             scale = 1.0
@@ -251,10 +257,12 @@ class GradientExchange:
         self._sent_as_zero.update(set(names) - replica.gradients(names).keys())
         parameters = [replica.parameters[name] for name in names]
         dtype = self._encoding.float32_as if parameters[0].dtype == torch.float32 else parameters[0].dtype
-        flat = replica.bucket_memory.empty(index, sum(weight.numel() for weight in parameters), dtype)
-        self._filler.fill(flat, parameters)
+        flat = replica.bucket_memory.empty(index, sum(map(Tensor.numel, parameters)), dtype)
+        views = replica.bucket_memory.borrow_views(index, flat, parameters)
+        self._filler.fill(flat, parameters, views)
         self._buckets[tuple(names)] = _as_real(flat)
-        self._gradients.update(zip(names, unpack(flat, parameters), strict=True))
+        self._gradients.update(zip(names, views, strict=True))
+        self._bucket_of.update(dict.fromkeys(names, flat))
 
 
 def _as_real(flat: Tensor) -> Tensor:

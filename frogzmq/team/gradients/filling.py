@@ -9,7 +9,8 @@ import cmath
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import groupby
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -64,30 +65,38 @@ class BucketFiller:
         self.sums = FiniteSums()
         self.delay_s = 0.0
 
-    def fill(self, bucket: Tensor, parameters: Sequence[nn.Parameter]) -> None:
-        """Start copying the parameters' gradients to a flat tensor. If this raises, it can be repeated."""
+    def fill(self, bucket: Tensor, parameters: Sequence[nn.Parameter], views: Sequence[Tensor] = ()) -> None:
+        """Start copying the parameters' gradients to a flat tensor. If this raises, it can be repeated.
+
+        ``views`` saves the time of unpacking ``bucket``.
+        """
+        remaining_views = iter(views or unpack(bucket, parameters))
         start = 0
-        for device, run in groupby(parameters, lambda parameter: parameter.device):
+        for device, run in groupby(parameters, attrgetter("device")):
             on_device = list(run)
-            target = bucket.narrow(0, start, sum(parameter.numel() for parameter in on_device))
+            parts = list(islice(remaining_views, len(on_device)))
+            target = bucket.narrow(0, start, sum(map(Tensor.numel, parts)))
             start += len(target)
             with torch.no_grad():
                 if not self._factor:
                     target.zero_()
                 elif device.type == "cpu":
-                    self._copy_on_host(target, on_device)
+                    self._copy_on_host(target, parts, on_device)
                 else:
                     self._start_copies(target, on_device)
         self._buckets.append(bucket)
         self._send_full_buckets()
 
-    def _copy_on_host(self, target: Tensor, parameters: Sequence[nn.Parameter]) -> None:
+    def _copy_on_host(self, target: Tensor, parts: list[Tensor], parameters: Sequence[nn.Parameter]) -> None:
         started_at = time.perf_counter()
-        for parameter, part in zip(parameters, unpack(target, parameters), strict=True):
-            if parameter.grad is None:
+        factor: Tensor | float = self._factor
+        if target.dtype == torch.float32:  # torch would convert the number again for each parameter
+            factor = target.new_tensor(factor)
+        for parameter, part in zip(parameters, parts, strict=True):
+            if (gradient := parameter.grad) is None:
                 part.zero_()
             else:
-                torch.mul(parameter.grad, self._factor, out=part)
+                torch.mul(gradient, factor, out=part)
         if self._checks:
             self.sums.add(target)
         self._count_delay(started_at)

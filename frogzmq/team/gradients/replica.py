@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -15,7 +15,7 @@ from frogzmq.backend.tensors.digests import sample_values
 from frogzmq.backend.tensors.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
 from frogzmq.team.accumulation import scale_gradients
-from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory
 from frogzmq.team.gradients.changes import EarlyChanges
 from frogzmq.team.gradients.drift import Probe
 from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, SharedState
@@ -191,23 +191,26 @@ class Replica:
         for device in self._devices:
             accelerator_of(device).synchronize()
 
-    def apply(self, gradients: dict[str, Tensor] | None, scale: float, buffers: dict[str, Tensor]) -> None:
+    def apply(self, gradients: Mapping[str, Tensor] | None, scale: float, buffers: dict[str, Tensor]) -> None:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
         self._has_result = True
         self._remove_nan_guards()
+        if isinstance(gradients, BucketedGradients):
+            gradients = gradients.borrowed  # the caller's result keeps them valid
         used = set(self.trainable if gradients is None else gradients)
-        pairs = []
+        targets, sources = [], []  # thousands of pairs would trigger the garbage collector
         for name, parameter in self.parameters.items():
             if name not in used:
                 parameter.grad = None
             elif gradients is not None:
-                if parameter.grad is None:
-                    parameter.grad = torch.empty_like(parameter)
-                pairs.append((parameter.grad, gradients[name]))
+                if (target := parameter.grad) is None:
+                    target = parameter.grad = torch.empty_like(parameter)
+                targets.append(target)
+                sources.append(gradients[name])
         if gradients is None:
             scale_gradients(self._model, scale)
         else:
-            copy_all(pairs, scale)
+            copy_all(zip(targets, sources, strict=True), scale)
         self.set_buffers(buffers)
 
     def set_buffers(self, values: dict[str, Tensor]) -> None:

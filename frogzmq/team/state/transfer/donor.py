@@ -17,9 +17,9 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from functools import cached_property
+from typing import Any
 
-import torch
 from pydantic import ValidationError
 
 from frogzmq.backend.tensors.handoff import Handoff
@@ -53,11 +53,12 @@ HEARTBEAT_WAIT_S = 30.0  # how long a request waits for the heartbeat that annou
 _ENDED = "the state transfer has ended"
 
 
-class _LoggedResult(NamedTuple):
+@dataclass
+class _LoggedResult:
     parent_lineage: str
     result: Content
 
-    @property
+    @cached_property
     def nbytes(self) -> int:
         return _tensor_bytes(self.result.value) + RESULT_OVERHEAD_BYTES
 
@@ -65,7 +66,7 @@ class _LoggedResult(NamedTuple):
 def _tensor_bytes(value: Any) -> int:
     if isinstance(value, dict):
         return sum(map(_tensor_bytes, value.values()))
-    return value.nbytes if isinstance(value, torch.Tensor) else 0
+    return getattr(value, "nbytes", 0)
 
 
 @dataclass
