@@ -10,6 +10,7 @@ import re
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -112,13 +113,15 @@ def is_overridden(trainer: Any, name: str) -> bool:
 
 def has_stock_code(function: Any) -> bool:
     """Judge a function and all that it wraps by their files. ``wraps`` and ``exec`` copy ``__module__``."""
-    if not hasattr(function, "__code__"):
-        return False
-    file = Path(function.__code__.co_filename)
-    packages = [package for name in _STOCK_PACKAGES if (package := sys.modules.get(name))]
-    if not any(file.is_relative_to(package.__path__[0]) for package in packages):
+    if not (hasattr(function, "__code__") and _is_stock_file(function.__code__.co_filename)):
         return False
     return not hasattr(function, "__wrapped__") or has_stock_code(function.__wrapped__)
+
+
+@cache
+def _is_stock_file(path: str) -> bool:
+    packages = [package for name in _STOCK_PACKAGES if (package := sys.modules.get(name))]
+    return any(Path(path).is_relative_to(package.__path__[0]) for package in packages)
 
 
 def _is_stock(function_or_object: Any) -> bool:

@@ -44,6 +44,8 @@ class LeaderCallbackHandler(CallbackHandler):
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         if self.team is None and event == "on_log":
             self._early_logs.append(dict(kwargs["logs"]))
+        if not any(map(_is_tracker, self.callbacks)):
+            return super().call_event(event, args, state, control, **kwargs)
         for callback in self.callbacks:
             call = partial(self._call, callback, event, args, state, control, **kwargs)
             if not _is_tracker(callback):
