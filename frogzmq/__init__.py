@@ -183,6 +183,7 @@ def _autoload() -> None:
         return
     try:
         _reveal_exit_codes()  # now, because `sys.exit(main())` looks that up before `main` creates a team
+        import_module("frogzmq.backend.thread_setting").watch()
         if environ.get("FROGZMQ_AS_GLOO"):
             install()
         else:

@@ -148,6 +148,11 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "different seeds. Launchers set this.",
         "none",
     ),
+    "FROGZMQ_DEFAULT_THREADS": (
+        "`frogzmq run` sets this together with its default for `OMP_NUM_THREADS`, so that a team can tell "
+        "that from your own choice.",
+        "none",
+    ),
     "FROGZMQ_HAS_TURN": (
         "A member sets this while it is its turn to prepare data, so that its child processes do not wait "
         "for it.",
@@ -191,6 +196,7 @@ RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 LAUNCH_VARIABLE = "FROGZMQ_LAUNCH"
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
 TURN_VARIABLE = "FROGZMQ_HAS_TURN"
+DEFAULT_THREADS_VARIABLE = "FROGZMQ_DEFAULT_THREADS"
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"
 GPU_INDICES_VARIABLE = "FROGZMQ_GPU_INDICES"
 MEMORY_SHARE_VARIABLE = "FROGZMQ_MEMORY_SHARE"

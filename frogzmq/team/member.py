@@ -80,6 +80,7 @@ class RunPlan:
         launch: The launch that it is a part of. It is empty for a member that is not in a ``Team``.
         is_probed: Whether the setup is meant to have fingerprints of the samples.
         state_bytes: The space that a checkpoint needs.
+        cores: See ``Startup``.
     """
 
     setup: Setup
@@ -91,6 +92,7 @@ class RunPlan:
     launch: LaunchInfo = field(default_factory=LaunchInfo)
     is_probed: bool = False
     state_bytes: int = 0
+    cores: str = ""
 
 
 class TeamMember:
@@ -237,7 +239,11 @@ class TeamMember:
     ) -> MemberMachine:
         plan, start = self._plan, self._start
         startup = replace(
-            me.beat.startup, timeout_s=options.timeout_s, machines=options.machines, imported=start.imported
+            me.beat.startup,
+            timeout_s=options.timeout_s,
+            machines=options.machines,
+            imported=start.imported,
+            cores=plan.cores,
         )
         me = MemberInfo(me.who, me.beat.with_parts(startup, plan.batching))
         return MemberMachine(me, plan.setup, start.position, rules, now)
@@ -321,6 +327,18 @@ class TeamMember:
         with self._driver.lock:
             roster = self._machine.roster
             return self.finishers or [*sorted(roster.teammates(*ACTIVE_PHASES), key=seniority), roster.me]
+
+    def computing_teammates(self) -> list[MemberInfo]:
+        """Return the other members that run or replay steps."""
+        phases = (
+            TeamPhase.JOINING,
+            TeamPhase.FOLLOWING,
+            TeamPhase.READY,
+            TeamPhase.TRAINING,
+            TeamPhase.STALLED,
+        )
+        with self._driver.lock:
+            return self._machine.roster.teammates(*phases)
 
     def rank_and_size(self) -> tuple[int, int]:
         view = self._machine.view

@@ -199,6 +199,11 @@ def _peak_rss_bytes() -> int:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
+def usable_cpus() -> set[int]:
+    """Return the numbers of the CPUs that this process may run on."""
+    return _implementation.usable_cpus()
+
+
 def usable_cpu_count() -> int:
     """Return the number of CPUs that this process can keep busy, within its affinity and its CPU quota.
 

@@ -37,7 +37,7 @@ from frogzmq.fabric.client.script import (
     describe_difference,
     digest_words,
 )
-from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment, store_variable
+from frogzmq.fabric.config import DEFAULT_THREADS_VARIABLE, WORKER_JOB_VARIABLE, environment, store_variable
 from frogzmq.fabric.core.connections.contact import host_of
 from frogzmq.fabric.core.jobs.kv_store import owner_of
 from frogzmq.fabric.wire.limits import VALUE_BYTES
@@ -186,9 +186,10 @@ def _complete_hooks(spec: LaunchSpec) -> str:
 
 
 def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
-    threads = max(1, usable_cpu_count() // spec.nproc)
-    env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads), **terminal.UTF8_ENVIRONMENT}
-    env |= environment()
+    env = {"PYTHONUNBUFFERED": "1", **terminal.UTF8_ENVIRONMENT, **environment()}
+    if "OMP_NUM_THREADS" not in env:
+        threads = str(max(1, usable_cpu_count() // spec.nproc))
+        env |= {"OMP_NUM_THREADS": threads, DEFAULT_THREADS_VARIABLE: threads}
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
     if spec.has_other_workers:  # for ``cooperation.watch``
         env["PYTHONPATH"] = startup_path(env)

@@ -175,8 +175,10 @@ class MemberMachine:
         self._agreement.tick(now)
         active = roster.teammates(*ACTIVE_PHASES)
         reason = self._stalls.check([member for member in active if member.beat.envelope.waiting], now)
-        if not reason and self._may_be_overdue and (reason := self._stalls.check_overdue(active, now)):
-            roster.update(replace(roster.status, overdue=True))
+        if not reason and self._may_be_overdue:
+            reason = self._stalls.check_overdue(active, roster.me, now)
+            if reason:
+                roster.update(replace(roster.status, overdue=True))
         if reason and roster.status.phase != TeamPhase.STALLED:
             self._is_stuck = True
             roster.change_phase(Transition.STALL, view="", text=reason)

@@ -14,6 +14,11 @@ MIN_OVERDUE_S = 3.0
 UNCOMPARED_OVERDUE_S = 10.0  # applies instead if it is the only member that has had work
 
 
+def _has_same_cores(member: MemberInfo, other: MemberInfo) -> bool:
+    cores = member.beat.startup.cores
+    return bool(cores) and (member.who.peer, cores) == (other.who.peer, other.beat.startup.cores)
+
+
 class StallDetector:
     """Times the member's own work. Only time during which a teammate is waiting counts.
 
@@ -52,14 +57,17 @@ class StallDetector:
             return f"it has been busy in the training script for more than the timeout of {timeout_s:g} s."
         return ""
 
-    def check_overdue(self, active: list[MemberInfo], now: float) -> str:
-        """Return why the ``active`` teammates should take over this member's samples, or an empty string."""
+    def check_overdue(self, active: list[MemberInfo], me: MemberInfo, now: float) -> str:
+        """Return why the ``active`` teammates should take over this member's samples, or an empty string.
+
+        A teammate that has not been measured is not expected to be faster if it computes on the same cores.
+        """
         waiting = [member for member in active if member.beat.envelope.waiting and not member.status.overdue]
         times = [member.beat.performance.work_s for member in waiting if member.beat.performance.work_s]
         busy = 1 + sum(not member.beat.envelope.waiting for member in active)
         if times:  # a few fast members need long to take over from many slow ones
             limit_s = max(times) + max(MIN_OVERDUE_S, OVERDUE_FACTOR * max(times) * max(busy / len(times), 1))
-        elif waiting and busy == 1:
+        elif busy == 1 and not all(_has_same_cores(member, me) for member in waiting):
             limit_s = UNCOMPARED_OVERDUE_S
         else:
             return ""
