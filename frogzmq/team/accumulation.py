@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import islice
 from typing import NamedTuple
 
@@ -39,7 +40,12 @@ class Accumulator:
     by ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
     Unless the batch ``is_split``, a loss without an explicit weight is weighted by its samples.
 
+    Under autocast, a float32 gradient ends in zero bits, which need not be sent. Multiplying it by anything
+    but a power of two would fill them. If there is a ``sent_unit``, the losses are therefore scaled so that
+    ``unit`` is that times a power of two.
+
     Attributes:
+        sent_unit: Returns the unit in which the gradient will be sent. None if its bits do not matter.
         weight: The total weight so far. Until ``settle``, it has upper bounds for the weights on a device.
         weightings: How the passes were weighted. It is complete after ``settle``.
         skipped: The samples of the parts that had no backward pass.
@@ -54,6 +60,7 @@ class Accumulator:
         self._model = model
         self._samples = samples
         self._weight_per_sample = weight_per_sample  # an estimate
+        self.sent_unit: Callable[[], float] | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -69,7 +76,7 @@ class Accumulator:
         self._ended_parts: Spans = []
         self.part_passes = 0
         self._pass_weight: Tensor | float = 0.0
-        self._is_by_samples = False  # the latest pass
+        self._is_plain = False  # whether the latest pass was a plain backward() that is weighted by samples
         self.weightings: set[Weighting] = set()
         self._unsettled: list[_ReadLoss] = []
         self._loss_sum: Tensor | float | None = None
@@ -85,9 +92,21 @@ class Accumulator:
         self.in_part = True
         self.part_passes = 0
         self._check_not_cleared()
-        # A plain backward() cannot be scaled, so the sum so far is converted to the unit of the new part.
-        if self._is_by_samples:
+        if self._is_plain:  # the next pass may be noticed only after it has begun
             self._convert(count(spans))
+
+    def prepare_unscaled_pass(self) -> None:
+        """Convert a sum by samples, so that a pass whose loss cannot be scaled may add to it."""
+        is_by_samples = not self.weightings.isdisjoint({Weighting.ASSUMED, Weighting.SUM})
+        if is_by_samples and self.in_part and not (self.in_pass or self.is_complete):
+            self._convert(count(self.part))
+
+    def _sendable(self, unit: float) -> float:
+        """Return the smallest unit from ``unit`` upward that keeps the gradient's zero bits."""
+        if self.sent_unit is None:
+            return unit
+        sent_unit = self.sent_unit()
+        return math.ldexp(sent_unit, math.ceil(math.log2(unit / sent_unit)))
 
     def _convert(self, unit: float) -> None:
         if self.unit and self.unit != unit:
@@ -113,8 +132,13 @@ class Accumulator:
         self._loss_sum = None if self._loss_sum is None else 0.0
         self._watched = []
 
-    def start_pass(self, weight: float | None, terms: list[Term]) -> Tensor | float:
-        """Record a backward pass, and return the factor for its loss, which has these ``terms``."""
+    def start_pass(
+        self, weight: float | None, terms: list[Term], *, is_plain: bool = False
+    ) -> Tensor | float:
+        """Record a backward pass, and return the factor for its loss, which has these ``terms``.
+
+        The loss of a plain ``backward()`` is scaled only if its terms require that.
+        """
         if self.passes and (Weighting.EXPLICIT in self.weightings) != (weight is not None):
             raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
         if not self.part_passes:
@@ -122,38 +146,47 @@ class Accumulator:
         self.passes += 1
         self.part_passes += 1
         self.in_pass = True
-        self._is_by_samples = False
-        return self._weigh_by_terms(terms) if weight is None else self._weigh_explicitly(weight)
+        self._is_plain = False
+        return self._weigh_by_terms(terms, is_plain) if weight is None else self._weigh_explicitly(weight)
+
+    def notice_pass(self) -> None:
+        """Record a plain backward pass that has already added to a gradient."""
+        if self.unit not in (0, count(self.part)) and Weighting.EXPLICIT not in self.weightings:
+            raise ConfigError(
+                "The team cannot weight this backward() call like the earlier ones of the step. Call "
+                "team.backward(loss) for all of them."
+            )
+        self.start_pass(None, [Term()], is_plain=True)
 
     def _weigh_explicitly(self, weight: float) -> float:
         samples = count(self.part)
         if weight and not self.unit:
             # An estimate of the total keeps the factors below 1, so that float16 gradients do not overflow.
             estimate = self._samples * max(weight / samples, self._weight_per_sample)
-            self.unit = weight if samples == self._samples else estimate
+            self.unit = self._sendable(weight if samples == self._samples else estimate)
         self.weightings.add(Weighting.EXPLICIT)
         self.weight += weight
         self._pass_weight = weight
         return weight / self.unit if weight else 0.0
 
-    def _weigh_by_terms(self, terms: list[Term]) -> Tensor | float:
+    def _weigh_by_terms(self, terms: list[Term], is_plain: bool) -> Tensor | float:
         samples = count(self.part)
         term = leading_term(terms) if self._is_split else Term()
         weight = None if term.size is None else term.weight()
         self._unsettled.append(_ReadLoss(terms, samples, term.size or 0, weight))
         if weight is not None:
-            self.unit = self.unit or term.size or samples
+            self.unit = self.unit or self._sendable(term.size or samples)
             self.weight += term.size or 0
             self._pass_weight = weight
             return weight / self.unit
-        self._convert(samples)
-        self._is_by_samples = True
+        self._is_plain = is_plain
+        self._convert(samples if is_plain else self._sendable(samples))
         self.weightings.add(Weighting.SUM if term.is_sum else Weighting.ASSUMED)
         if self.part_passes == 1:
             self.weight += samples
         # The members exchange a sum as a mean. Its result is multiplied by the number of samples.
         self._pass_weight = 1.0 if term.is_sum else samples
-        return 1 / samples if term.is_sum else 1.0
+        return self._pass_weight / self.unit
 
     def settle(self) -> None:
         """Read the weights from their device, once the last pass has ended, and check that they fit."""
@@ -172,12 +205,16 @@ class Accumulator:
         """What the weighted sums of the gradients and of the losses must be divided by."""
         return 1.0 if Weighting.SUM in self.weightings else self.weight
 
-    def start_unscaled_passes(self, weight: float, unit: float) -> None:
-        """Record all backward passes of a part. Their weighted gradient is their sum times ``unit``."""
+    def start_passes(self, weight: float, unit: float, *, may_scale: bool) -> float:
+        """Record all backward passes of a part, and return the factor for their losses.
+
+        Their weighted gradient is their sum times ``unit``. Unless ``may_scale``, the factor is 1.
+        """
         self.start_pass(0.0, [])
-        self._convert(unit)
+        self._convert(self._sendable(unit) if may_scale else unit)
         self.weight += weight
         self._pass_weight = unit
+        return unit / self.unit
 
     def end_pass(self) -> None:
         self.in_pass = False

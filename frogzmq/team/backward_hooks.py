@@ -32,6 +32,7 @@ def _observe_losses() -> None:
     def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
         hooks = _observers.hooks
         loss = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
+        is_seen = False
         if hooks is not None and isinstance(loss, Tensor):
             if (
                 isinstance(grad_tensors, Tensor)
@@ -40,8 +41,10 @@ def _observe_losses() -> None:
             ):
                 with torch.enable_grad():
                     loss, grad_tensors = loss.sum(), None
-            if loss.numel() == 1 and grad_tensors is None:
-                tensors = hooks.before_pass(loss, kwargs.get("inputs"))
+            if loss.numel() == 1 and grad_tensors is None and hooks.reaches_model(loss, kwargs.get("inputs")):
+                tensors, is_seen = hooks.on_start(loss), True
+        if hooks is not None and not is_seen:
+            hooks.on_other_pass()
         original(tensors, grad_tensors, *args, **kwargs)
 
     torch.autograd.backward = backward
@@ -52,6 +55,7 @@ class BackwardHooks:
     """Calls ``on_gradient(name)`` when a parameter's gradient is ready, and ``on_end()`` after each pass.
 
     Before a pass that reaches the model, ``on_start(loss)`` returns the loss to use instead.
+    ``on_other_pass()`` precedes a pass that has no single loss, or is not known to reach the model.
     Autograd may run hooks in one thread per device, so the calls of ``on_gradient`` are serialized.
     """
 
@@ -59,12 +63,14 @@ class BackwardHooks:
         self,
         model: nn.Module,
         on_start: Callable[[Tensor], Tensor],
+        on_other_pass: Callable[[], None],
         on_gradient: Callable[[str], None],
         on_end: Callable[[], None],
     ) -> None:
         self._parameters = dict(model.named_parameters())
         self._ids = set(map(id, self._parameters.values()))
-        self._on_start = on_start
+        self.on_start = on_start
+        self.on_other_pass = on_other_pass
         self._on_gradient = on_gradient
         self._on_end = on_end
         self._lock = threading.RLock()
@@ -74,12 +80,10 @@ class BackwardHooks:
         _observe_losses()
         _observers.hooks = self
 
-    def before_pass(self, loss: Tensor, inputs: object) -> Tensor:
+    def reaches_model(self, loss: Tensor, inputs: object) -> bool:
         is_nested = torch._C._current_graph_task_id() != -1
         reached = leaves(loss) if inputs is None else tree_leaves(inputs)
-        if is_nested or self._ids.isdisjoint(map(id, reached)):
-            return loss
-        return self._on_start(loss)
+        return not (is_nested or self._ids.isdisjoint(map(id, reached)))
 
     def refresh(self) -> None:
         """Add hooks to the parameters that have been unfrozen."""
@@ -98,7 +102,8 @@ class BackwardHooks:
 
     def _accumulated(self, name: str, _: Tensor) -> None:
         with self._lock:
-            self._await_end()
+            if torch._C._current_graph_task_id() not in self._running_passes:
+                self._await_end()
             self._on_gradient(name)
 
     def _await_end(self, *_: object) -> None:

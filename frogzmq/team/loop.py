@@ -10,7 +10,7 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,8 +27,10 @@ from frogzmq.fabric.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, M
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import losses, out_of_memory, schedule
 from frogzmq.team.accumulation import Accumulator
+from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.batches import Batches, MicroBatches
 from frogzmq.team.context import TeamContext
+from frogzmq.team.cores import CoreShare
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.feed import BatchFeed, LocalBatch
 from frogzmq.team.data.inspection import has_padded_labels
@@ -117,6 +119,7 @@ class TrainingLoop(ABC):
         self._layout = Layout(model)
         self._streams = streams_of(model)
         self._devices = {weight.device for weight in model.parameters() if not weight.is_cpu}
+        self._core_share = CoreShare(is_on_cpu=not self._devices)
         self._loss_scaling = LossScaling(
             plan.state.parts.values(), min(self._devices, key=str, default=torch.device("cpu"))
         )
@@ -236,6 +239,7 @@ class TrainingLoop(ABC):
             launch,
             is_probed=bool(self.source.length),
             state_bytes=plan.state.expected_bytes(),
+            cores=self._core_share.cores,
         )
 
     def iterator(self) -> Batches:
@@ -307,6 +311,7 @@ class TrainingLoop(ABC):
             self._leave(clean, reason)
         finally:
             self.source.close()
+            self._core_share.close()
             signals.uninstall()
 
     def _deliver_signal(self) -> None:
@@ -408,10 +413,19 @@ class TrainingLoop(ABC):
         self._model.zero_grad()
         self._accumulator.reset()
 
+    @property
+    def _idle_members(self) -> list[str]:
+        """The names of the members that compute no batch in the current step."""
+        return []
+
     def _after_micro_batch(self, computed: int) -> None:  # noqa: B027  most loops have nothing to do
         """Adjust the step after the script has had ``computed`` of its micro-batches."""
 
     def _load(self, index: int) -> Any:
+        idle = self._idle_members
+        self._core_share.divide(
+            other for other in self.member.computing_teammates() if str(other) not in idle
+        )
         self._batch = self.feed.load(index)
         return self._batch
 
@@ -421,7 +435,7 @@ class TrainingLoop(ABC):
         self._check_backward_allowed()
         accumulator = self._accumulator
         scaled, unscaled = self._loss_scaling.scaled_and_unscaled(loss)
-        factor = self._start_pass(weight, loss)
+        factor = self._start_pass(weight, loss, is_plain=False)
         accumulator.add_loss(unscaled)
         if isinstance(factor, Tensor) or factor:  # with a weight of 0, the mean loss is usually NaN
             self._in_team_backward = True
@@ -431,18 +445,21 @@ class TrainingLoop(ABC):
                 self._in_team_backward = False
         self._end_pass()
 
-    def accumulate(self, compute: Callable[[], Tensor], weight: float, unit: float) -> None:
+    def accumulate(
+        self, compute: Callable[[float], Tensor], weight: float, unit: float, may_scale: bool
+    ) -> None:
         """Let ``compute`` run any backward passes for the current micro-batch, and return its loss.
 
         The gradient and the loss are multiplied by ``unit``, and divided by the team's total ``weight``.
         Gradients are sent during the last micro-batch, so ``compute`` may modify them only after backward
         passes that have run under ``Team.no_sync``. The exchange ends with the next call of ``backward``.
+        ``compute`` gets a factor for the losses of its passes, which is 1 unless ``may_scale`` is true.
         """
         self._check_backward_allowed()
-        self._accumulator.start_unscaled_passes(weight, unit)
+        factor = self._accumulator.start_passes(weight, unit, may_scale=may_scale)
         before, self._in_team_backward = self.syncs, True
         try:
-            self._accumulator.add_loss(compute())
+            self._accumulator.add_loss(compute(factor))
             self.syncs = self._in_team_backward = False
             self._end_pass()
         finally:
@@ -457,10 +474,10 @@ class TrainingLoop(ABC):
                 "and call backward() once for each."
             )
 
-    def _start_pass(self, weight: float | None, loss: Tensor | None) -> Tensor | float:
+    def _start_pass(self, weight: float | None, loss: Tensor, *, is_plain: bool) -> Tensor | float:
         batch, self._batch = self._batch, None
         terms = [losses.Term()]
-        if weight is None and loss is not None and self._reads_losses and not self.feed.batcher.is_whole:
+        if weight is None and self._reads_losses and not self.feed.batcher.is_whole:
             node, accumulator = self._loss_scaling.unscaled_node(loss), self._accumulator
             if self.syncs and not accumulator.part_passes:
                 terms = losses.read_terms(node, schedule.count(accumulator.part))
@@ -471,19 +488,33 @@ class TrainingLoop(ABC):
                     "This batch has padded labels, but the loss comes from compiled or custom code, so the "
                     f"team cannot see what it is the mean of. {losses.remedy()}"
                 )
-        return self._accumulator.start_pass(weight, terms)
+        return self._accumulator.start_pass(weight, terms, is_plain=is_plain)
 
     def _before_pass(self, loss: Tensor) -> Tensor:
         """Return the loss that a backward pass through the model starts from."""
         if self._in_team_backward:
             return loss
         self._check_backward_allowed()
-        return _multiplied(loss, self._start_pass(None, loss))
+        return _multiplied(loss, self._start_pass(None, loss, is_plain=True))
+
+    def _before_other_pass(self) -> None:
+        self._accumulator.prepare_unscaled_pass()
+
+    def _create_hooks(self) -> BackwardHooks:
+        hooks = BackwardHooks(
+            self._model,
+            self._before_pass,
+            self._before_other_pass,
+            self._on_gradient,
+            self._end_pass,
+        )
+        return self._cleanup.enter_context(closing(hooks))
 
     def _on_gradient(self, name: str) -> None:
         if not self._accumulator.in_pass:
             self._check_backward_allowed()
-            self._start_pass(None, None)
+            self._batch = None
+            self._accumulator.notice_pass()
 
     @property
     def _is_final_pass(self) -> bool:

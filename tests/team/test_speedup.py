@@ -148,6 +148,19 @@ def test_copying_gradients_is_not_work_that_one_member_would_need():
     assert estimate.factor == pytest.approx(2 / 1.6)
 
 
+def test_a_members_earlier_steps_alone_limit_the_speedup():
+    alone = SpeedupMeter(1)
+    for step_s in (0.0, 30.0, 1.0, 1.0, 9.0):  # the first step is slow, and the last one evaluates
+        alone.record([8], [StepReport(check=0, speed=8.0, step_s=step_s)])
+    assert alone.team_speed == 8
+
+    together = SpeedupMeter(2)
+    joined = StepReport(check=0, speed=1.0, step_s=4.0)  # they compete for the same cores
+    for _ in range(20):
+        together.record([4, 4], [joined, joined.model_copy(update={"lone_speed": alone.team_speed})])
+    assert together.estimate.factor == pytest.approx(0.25)
+
+
 def test_one_working_member_is_never_faster_than_alone():
     meter = SpeedupMeter(2)
     working = StepReport(check=0, speed=8.0, step_s=1.1, waited_s=0.1)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
@@ -71,14 +71,30 @@ class StepGradients(ABC):
             raise
         return True
 
-    def _training_step(self, inputs: Any, items: Any) -> Tensor:
-        """Run ``training_step``. Its gradients are sent early only if the program cannot change them later.
+    @property
+    def _is_stock(self) -> bool:
+        """Whether the program has no code that could read or change the gradients in ``training_step``."""
+        return not self._has_own_step and has_stock_code(self._trainer.accelerator.backward)
 
-        Such a change could not be detected, because it may go through ``.grad.data``.
+    def _training_step(self, inputs: Any, items: Any, factor: float) -> Tensor:
+        """Run ``training_step``, and multiply its gradients by ``factor``, which needs a stock step.
+
+        They are sent early only if the program cannot change them later. Such a change could not be detected,
+        because it may go through ``.grad.data``.
         """
         trainer, no_sync = self._trainer, self._team.no_sync()
-        is_stock = not self._has_own_step and has_stock_code(trainer.accelerator.backward)
-        with replaced(trainer, compute_loss=no_sync(trainer.compute_loss)) if is_stock else no_sync:
+        backward = trainer.accelerator.backward
+
+        def scaled_backward(loss: Tensor, **options: Any) -> None:
+            backward(loss * factor, **options)
+
+        with ExitStack() as stack:
+            if self._is_stock:
+                stack.enter_context(replaced(trainer, compute_loss=no_sync(trainer.compute_loss)))
+            else:
+                stack.enter_context(no_sync)
+            if factor != 1:
+                stack.enter_context(replaced(trainer.accelerator, backward=scaled_backward))
             loss: Tensor = trainer.training_step(self._model, inputs, items)
         return loss
 
@@ -125,11 +141,11 @@ class BatchGradients(StepGradients):
         self._accumulate(step, training_step, 1.0, self._batches)
 
     def _accumulate(
-        self, step: MicroBatches, training_step: Callable[[], Tensor], weight: float, unit: float
+        self, step: MicroBatches, training_step: Callable[[float], Tensor], weight: float, unit: float
     ) -> None:
         """Let ``training_step`` run its own backward passes."""
         if weight:  # without labels, the mean is NaN
-            step.loop.accumulate(training_step, weight, unit)
+            step.loop.accumulate(training_step, weight, unit, self._is_stock)
         self._metrics.log_micro_batch(weight)
         self._end_micro_batch()
 

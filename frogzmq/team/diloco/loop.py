@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -23,7 +22,6 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import MetricTotals
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import scale_gradients
-from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.data.feed import LocalBatch
 from frogzmq.team.data.screening import Batch
 from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
@@ -112,8 +110,7 @@ class DiLoCoLoop(TrainingLoop):
 
     def _install_hooks(self) -> None:
         """Observe which batches and micro-batches the script trains on."""
-        hooks = BackwardHooks(self._model, self._before_pass, self._on_gradient, self._end_pass)
-        self._cleanup.enter_context(closing(hooks))
+        self._create_hooks()
         register = getattr(self.plan.state.parts["optimizer"], "register_step_post_hook", None)
         if register is not None and not self.plan.has_micro_batches:
             # A script can get its gradients without a backward pass, as with `torch.autograd.grad`.

@@ -39,7 +39,7 @@ from frogzmq.team.loop import LoopPlan, TrainingLoop
 from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import monitor
 from frogzmq.team.protocol import events
-from frogzmq.team.protocol.encodings import GradientSize
+from frogzmq.team.protocol.encodings import FLOAT32_BITS, GradientSize
 from frogzmq.team.protocol.events import View
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS
 from frogzmq.team.protocol.stepping import Stepping
@@ -82,6 +82,7 @@ class GradientLoop(TrainingLoop):
         self._asks_for_epoch_end: bool | None = None  # whether the script does; None before its first step
         self._before_epoch_end: Content | None = None  # see ``_end_skipped_epoch``
         self._timer = StepTimer(plan.context, self._streams, plan.batcher.micro_batch_size)
+        self._lone_speed = 0.0  # see ``StepReport``
         self._step_metrics: dict[str, float] = {}
         self._placeholder_weights = ExitStack()
 
@@ -123,8 +124,7 @@ class GradientLoop(TrainingLoop):
         return TeamMember(context, self._replica, run_plan, options, self._is_complete, Stepping(), handoff)
 
     def _install_hooks(self) -> BackwardHooks:
-        hooks = BackwardHooks(self._model, self._before_pass, self._on_gradient, self._end_pass)
-        self._cleanup.enter_context(closing(hooks))
+        hooks = self._create_hooks()
         self._cleanup.enter_context(closing(self._replica)).reject_leftover_gradients()
         self._optimizers = OptimizerWatch(self.plan.state, self._before_update, self._after_update)
         self._cleanup.enter_context(closing(self._optimizers))
@@ -246,6 +246,10 @@ class GradientLoop(TrainingLoop):
     def _allows_idle(self) -> bool:
         return self.plan.batcher.allows_idle and self._step_without_idle != self.step
 
+    @property
+    def _idle_members(self) -> list[str]:
+        return [name for name, share in self.shares.items() if not share] if self._allows_idle else []
+
     def _exchange_while_idle(self) -> None:
         """Run the exchange without contributing a gradient. The step is then replayed, or started again."""
         self._held = []
@@ -263,7 +267,11 @@ class GradientLoop(TrainingLoop):
         self._held = share or batch.spans
         self._has_placeholder = not schedule.intersection(share, batch.spans)
         upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
-        return self._start_batch(batch, upcoming, steps.weight_per_sample)
+        loaded = self._start_batch(batch, upcoming, steps.weight_per_sample)
+        if len(steps.assigned) > 1 and self._gradient_size.bits == FLOAT32_BITS:
+            estimate = steps.estimated_weight
+            self._accumulator.sent_unit = lambda: estimate * self._loss_scaling.unshared_scale()
+        return loaded
 
     def _start_replay(self, step: events.ReplayStep) -> Any:
         position = self.position
@@ -420,6 +428,7 @@ class GradientLoop(TrainingLoop):
         if content is None:
             return None
         arrived_at = time.perf_counter()
+        self._core_share.divide(member.computing_teammates())  # idle members run the optimizer too
         result = cast(StepResult, content.value)
         self._replica.apply(result["gradients"], result["scale"], result["buffers"])
         self.counted = result["counted"]
@@ -468,16 +477,14 @@ class GradientLoop(TrainingLoop):
         steps = self._view_steps
         assert steps is not None
         if self._exchange is None:
-            shares = [count(spans) for spans in steps.assigned]
-            estimate = max(sum(shares), 1) * steps.weight_per_sample
             self._replica.refresh(has_slow_link=steps.has_slow_link)
             self._exchange = GradientExchange(
                 self._replica,
                 steps.group,
                 self._encoding,
-                shares,
+                [count(spans) for spans in steps.assigned],
                 self._unit(skipped),
-                estimate,
+                steps.estimated_weight,
                 self._loss_scaling.shared is None,
             )
         return self._exchange
@@ -500,6 +507,7 @@ class GradientLoop(TrainingLoop):
             "stream_digest": self.source.stream_digest(max(ends)),
             "speed": self._timer.speed,
             "pace": self._timer.pace,
+            "lone_speed": self._lone_speed,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
             "weightings": sorted(self._accumulator.weightings) if contributed else [],
             "changes": self._replica.changes.report if contributed else {},
@@ -537,10 +545,14 @@ class GradientLoop(TrainingLoop):
             weight = exchanged.weight if is_explicit else sum(map(count, result["counted"].values()))
             after = schedule.add_loss(after, position.epoch, result["loss"], weight)
         if self.plan.division.estimates_speedup:
-            work = [steps.batcher.cost(position.epoch, spans) for spans in steps.assigned]
-            steps.speedup.record(work, exchanged.reports)
+            self._estimate_speedup(steps, exchanged.reports, position.epoch)
         self._inspect_reports(steps, exchanged.reports, after.step, probe)
         return LocalResult(after, result) if exchanged.gradients is None else Content(after, result)
+
+    def _estimate_speedup(self, steps: ViewSteps, reports: list[StepReport], epoch: int) -> None:
+        steps.speedup.record([steps.batcher.cost(epoch, spans) for spans in steps.assigned], reports)
+        if len(reports) == 1:
+            self._lone_speed = steps.speedup.team_speed or self._lone_speed
 
     def _inspect_reports(
         self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe

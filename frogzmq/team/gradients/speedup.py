@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
+from statistics import median
 from typing import NamedTuple
 
 from frogzmq.fabric.wire.team import StepReport
@@ -11,6 +13,7 @@ from frogzmq.team.schedule import Speeds, as_paces
 WARM_UP_STEPS = 3  # in a new view, members are measured and their shares still change
 MIN_STEPS = 5  # after the warm-up, before the speedup is reported
 MIN_SECONDS = 2.0
+MEDIAN_STEPS = 50  # from which the team's speed is taken
 DECAY = 0.99  # the weight of a step relative to the following one
 # A member that must compute in every step is named if that makes the steps this much longer.
 SLOW_MEMBER_FACTOR = 1.5
@@ -19,8 +22,8 @@ SLOW_MEMBER_FACTOR = 1.5
 class Speedup(NamedTuple):
     """An upper estimate of a team's speed as a multiple of that of its ``fastest`` rank.
 
-    That rank's time alone is not measured. It is assumed to grow with the samples, which overstates it if a
-    share does not fill a GPU, or if other members and the peer compete for the CPU.
+    That rank's time alone is assumed to grow with the samples, which overstates it if a share does not fill
+    a GPU, or if it shares the CPU. If a member has trained alone before, those steps limit the estimate.
 
     Attributes:
         bottleneck: The rank that the others wait for most, or None if they wait for the network.
@@ -49,7 +52,13 @@ class SpeedupMeter:
         self._alone_s = 0.0
         self._network_s = 0.0
         self._late_s = [0.0] * members
+        self._speeds: deque[float] = deque(maxlen=MEDIAN_STEPS)
         self.estimate: Speedup | None = None
+
+    @property
+    def team_speed(self) -> float:
+        """The samples per second of recent whole steps, or 0 if that is unknown."""
+        return median(self._speeds) if self._speeds else 0.0
 
     def record(self, work: Sequence[float], reports: Sequence[StepReport]) -> None:
         """Add a step. ``work`` is the cost of each member's samples."""
@@ -61,6 +70,9 @@ class SpeedupMeter:
         working = [rank for rank, cost in enumerate(previous) if cost]
         basis = max(working, key=lambda rank: reports[rank].speed, default=fastest)
         own = reports[basis]
+        # A view's first step is first reported in its second one. A lone member needs no other warm-up.
+        if own.step_s and self._steps > (WARM_UP_STEPS if len(reports) > 1 else 2):
+            self._speeds.append(sum(previous) / own.step_s)
         if len(reports) == 1 or self._steps <= WARM_UP_STEPS or not (own.step_s and own.speed):
             return
         last = min(ranks, key=lambda rank: reports[rank].waited_s)  # it has waited only for the network
@@ -75,6 +87,8 @@ class SpeedupMeter:
             bottleneck = self._late_s.index(late_s) if late_s > self._network_s else None
             idle = [rank for rank in ranks if not work[rank]]
             factor = max(self._alone_s, 0.0) / self._team_s
+            if lone_speed := max(report.lone_speed for report in reports):
+                factor = min(factor, self.team_speed / lone_speed)
             self.estimate = Speedup(factor, fastest, bottleneck, idle, reports[last].waited_s)
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any, TypedDict
 
 from torch import Tensor
@@ -32,7 +33,7 @@ SLOW_UPLINK_BPS = 400e6  # Below this, a small model is divided into more bucket
 class StepResult(TypedDict):
     """Everything that a member needs to apply or replay a step. It is equal on all members."""
 
-    gradients: dict[str, Tensor] | None  # None if a lone member has left them on its device
+    gradients: Mapping[str, Tensor] | None  # None if a lone member has left them on its device
     scale: float  # the factor that the gradients still need
     buffers: dict[str, Tensor]
     counted: dict[str, Spans]  # by member ID
@@ -77,6 +78,11 @@ class ViewSteps:
         self.has_slow_link = False
         # Reports with a probe are larger, and would make all reports as large if they shared a capacity.
         self.gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
+
+    @property
+    def estimated_weight(self) -> float:
+        """The expected total weight of the current step. The members send their gradients in this unit."""
+        return max(sum(map(schedule.count, self.assigned)), 1) * self.weight_per_sample
 
     @property
     def consumed(self) -> list[Spans]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+FLOAT32_BITS = 32
 BFLOAT16_BITS = 16
 # The time that one CPU core needs to quantize and sum one value. See docs/benchmarks.md.
 QUANTIZATION_S = {8: 20e-9, 4: 30e-9}

@@ -43,10 +43,10 @@ class RolloutGradients(StepGradients):
         passes = len(rows) // batch_size
         trainer.current_gradient_accumulation_steps = passes
 
-        def train() -> Tensor:
+        def train(factor: float) -> Tensor:
             with self._team.no_sync():
-                losses = [self._training_step(rows, None) for _ in range(passes - 1)]
-            return torch.stack([*losses, self._training_step(rows, None)]).sum()
+                losses = [self._training_step(rows, None, factor) for _ in range(passes - 1)]
+            return torch.stack([*losses, self._training_step(rows, None, factor)]).sum()
 
         with (
             replaced(
@@ -66,7 +66,7 @@ class RolloutGradients(StepGradients):
                 scored = self._generate(rows)
                 generated.enter_context(replaced(trainer, _generate_and_score_completions=lambda _: scored))
                 weight = max(float(scored["num_items_in_batch"]), MIN_WEIGHT)
-            step.loop.accumulate(train, weight, weight)
+            step.loop.accumulate(train, weight, weight, self._is_stock)
             totals = {} if step.is_whole else completion_totals(trainer, len(rows))
             self._metrics.log_micro_batch(len(inputs), totals)
         self._end_micro_batch()
