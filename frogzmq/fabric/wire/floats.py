@@ -28,9 +28,10 @@ Plane: TypeAlias = "NDArray[Any] | None"  # None if it has only zeros
 
 WIDTHS = (2, 4, 8)  #: The sizes of the elements that can be compressed, in bytes.
 MAX_COMPRESSED_RATIO = 0.95  #: A chunk that does not shrink below this ratio is sent uncompressed.
+MAX_PLANE_RATIO = 0.98  # A plane that shrinks less is not worth the time to decompress it.
 HUFFMAN_PARAMS = zstandard.ZstdCompressionParameters(
     strategy=zstandard.STRATEGY_FAST,
-    window_log=16,
+    window_log=17,  # With smaller blocks, it would spend time on coding mantissas, for a negligible saving.
     chain_log=6,
     hash_log=6,
     search_log=1,
@@ -65,7 +66,7 @@ def compress_floats(data: bytes | memoryview, width: int) -> memoryview | None:
         plane[:-1] = np.frombuffer(data, element, count - 1, offset)
         plane[-1] = data[offset - width]
         compressed = compressor.compress(plane.data)
-        planes.append(compressed if len(compressed) < count else plane.data)
+        planes.append(compressed if len(compressed) < MAX_PLANE_RATIO * count else plane.data)
     parts = [struct.pack(f"<{width}I", *map(len, planes)), *planes]
     if sum(map(len, parts)) >= MAX_COMPRESSED_RATIO * len(data):
         return None

@@ -58,7 +58,8 @@ class FastLinkPolicy:
 
     If a core is idle while chunks are being sent, training is waiting for the link or does not need that
     core, so compression is free. If no core is idle, the transfer is limited by the CPU or hidden behind the
-    backward pass, so compression would only take time from training.
+    backward pass, so compression would only take time from training. It continues nevertheless while it
+    halves the traffic, because encrypting and sending the other half would take nearly as much CPU time.
 
     Samples are weighted by the bytes sent. Pauses between transfers therefore count for nothing, and the
     next job starts with the decision of the previous one. ``cores`` is the number that the peer may use.
@@ -69,15 +70,18 @@ class FastLinkPolicy:
         self._cores = cores
         self._clocks = CpuClocks(0.0, 0.0, 0.0)
         # Exponentially decaying sums
-        self._bytes = self._busy_idle_s = 0.0
+        self._bytes = self._saved_bytes = self._busy_idle_s = 0.0
         self._busy_bytes = self._busy_s = 0.0
 
     def start(self, clocks: CpuClocks) -> None:
         """Begin a sample after a pause."""
         self._clocks = clocks
 
-    def sample(self, clocks: CpuClocks, sent_bytes: int, busy_s: float) -> None:
-        """Update ``compresses``. ``busy_s`` is the time that the link needed, or 0 if that is unknown."""
+    def sample(self, clocks: CpuClocks, sent_bytes: int, busy_s: float, saved_bytes: int = 0) -> None:
+        """Update ``compresses``. ``busy_s`` is the time that the link needed, or 0 if that is unknown.
+
+        ``saved_bytes`` is how much more than ``sent_bytes`` would have been sent without compression.
+        """
         previous, self._clocks = self._clocks, clocks
         elapsed_s = clocks.wall_s - previous.wall_s
         if sent_bytes < MIN_SAMPLE_BYTES or elapsed_s <= 0:
@@ -90,12 +94,15 @@ class FastLinkPolicy:
         idle_s = min(cores_idle_s, elapsed_s - pause_s - (clocks.loop_s - previous.loop_s))
         decay = math.exp(-sent_bytes / HISTORY_BYTES)
         self._bytes = self._bytes * decay + sent_bytes
+        self._saved_bytes = self._saved_bytes * decay + saved_bytes
         self._busy_idle_s = self._busy_idle_s * decay + max(idle_s, 0.0)
         self._busy_bytes = self._busy_bytes * decay + (sent_bytes if busy_s > 0 else 0)
         self._busy_s = self._busy_s * decay + busy_s
         has_backlog = self._busy_bytes >= self._bytes / 2
         bytes_per_s = self._busy_bytes / self._busy_s if has_backlog else math.inf
         needed_cores = MIN_IDLE_CORES + (0.0 if self.compresses else bytes_per_s * CPU_S_PER_BYTE)
+        if self.compresses and self._saved_bytes >= self._bytes:
+            needed_cores = 0.0
         self.compresses = 8 * bytes_per_s < MAX_LINK_BPS and self._busy_idle_s >= needed_cores * self._busy_s
 
 

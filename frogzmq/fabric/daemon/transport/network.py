@@ -62,6 +62,7 @@ class PeerNetwork:
         # Peer -> (its link, bytes sent on that link that have been reported to the core).
         self._reported_sent_bytes: dict[str, tuple[object, int]] = {}
         self._fast_until: dict[str, float] = {}  # by address
+        self._saved_bytes = 0  # by compression, until the last sample
         self.effects: EffectHandlers = {
             effects.Send: lambda effect: transport.send(effect.peer, effect.message),
             effects.SendOnLink: lambda effect: transport.send_link(effect.endpoint, effect.message),
@@ -241,7 +242,8 @@ class PeerNetwork:
         if not rate and self.transport.acks is not None and self.core.measured_uplink < AMPLE_BPS:
             rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
         busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
-        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
+        saved_before, self._saved_bytes = self._saved_bytes, self.core.stats.bytes_saved
+        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s, self._saved_bytes - saved_before)
 
     def _find_fastest_links(self, now: float, elapsed_s: float) -> None:
         for host, nbytes in self.uplink.acked_bytes.items():
