@@ -37,13 +37,16 @@ def in_turn(systems: Sequence[str], repeat: int) -> list[str]:
     return list(reversed(systems) if repeat % 2 else systems)
 
 
+def run_python(*arguments: str) -> None:
+    if subprocess.run([sys.executable, *arguments], timeout=COMMAND_TIMEOUT_S, check=False).returncode:
+        raise LabError(f"`python {' '.join(arguments)}` failed. Its output is above.")
+
+
 def json_of(*arguments: str) -> Any:
     """Run Python with the arguments and a file name, and return the JSON that it writes to that file."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "results.json")
-        command = [sys.executable, *arguments, path]
-        if subprocess.run(command, timeout=COMMAND_TIMEOUT_S, check=False).returncode:
-            raise LabError(f"`python {' '.join(arguments)}` failed. Its output is above.")
+        run_python(*arguments, str(path))
         return json.loads(path.read_text())
 
 
@@ -76,6 +79,23 @@ def speeds() -> Iterator[Run]:
     for repeat, (case, (samples_per_s, systems)) in product(range(REPEATS), cases.items()):
         plan = Plan(systems=in_turn(systems, repeat), steps=STEPS, seed=repeat, samples_per_s=samples_per_s)
         yield from with_equal_losses(list(measure_steps(case, load_layout("gigabit"), plan)))
+
+
+def autocast() -> Iterator[Run]:
+    slower = load_layout("gigabit")
+    for host in slower.hosts:
+        slower = slower.with_changes(host.name, {"up": "300Mbit", "down": "300Mbit"})
+    cases = {"autocast on two": first_machines("gigabit", 2), "autocast on four": slower}
+    with tempfile.TemporaryDirectory() as directory:
+        gradients = str(Path(directory, "gradients.pt"))
+        run_python(str(Path(__file__).with_name("comparison_gradients.py")), gradients)
+        for repeat, (case, layout) in product(range(REPEATS), cases.items()):
+            systems = in_turn(["gloo", "gloo:bf16", "frogzmq", "team"], repeat)
+            plan = Plan(systems=systems, steps=STEPS, seed=repeat, gradients=gradients)
+            runs = list(measure_steps(case, layout, plan))
+            # The hook rounds, and the team weights the machines' gradients by their tokens.
+            with_equal_losses([run for run in runs if run.system in ("gloo", "frogzmq")])
+            yield from runs
 
 
 def failures() -> Iterator[Run]:
@@ -135,5 +155,6 @@ def lan() -> Iterator[Run]:
 
 
 EXPERIMENTS = {
-    experiment.__name__: experiment for experiment in (speeds, failures, links, founding, fsdp, lan, losses)
+    experiment.__name__: experiment
+    for experiment in (autocast, speeds, failures, links, founding, fsdp, lan, losses)
 }

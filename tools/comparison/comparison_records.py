@@ -19,6 +19,8 @@ class Plan(BaseModel):
     samples_per_s: list[float] = []
     """Each machine's speed, if a sleep stands for its computing."""
     loses_machine: bool = False
+    gradients: str = ""
+    """A file with each machine's gradient, which replaces the model."""
 
 
 class Step(NamedTuple):

@@ -23,7 +23,14 @@ class Row(NamedTuple):
     system: str = "frogzmq"
 
 
+AUTOCAST_CASES = (("autocast on two", 2, "1 Gbit/s"), ("autocast on four", 4, "300 Mbit/s"))
 ROWS = (
+    *(
+        Row(f"{workload}, autocast, {rate}†", machines, rival, case, rival_system, system)
+        for case, machines, rate in AUTOCAST_CASES
+        for workload, system in (("DDP", "frogzmq"), ("Team", "team"))
+        for rival, rival_system in (("Gloo", "gloo"), ("Gloo, lossy bf16 hook", "gloo:bf16"))
+    ),
     Row("DDP, Seattle and New York, `shard`", 3, "Gloo", "bucket views", system="shard"),
     Row("DDP, Seattle and New York, `faithful`", 3, "Gloo", "bucket views", system="faithful"),
     Row("Team, equal speeds, 1 Gbit/s†", 4, "DDP", "equal", system="team"),
@@ -43,6 +50,17 @@ ROWS = (
 )
 # The README shows some of these comparisons, in words that need no legend: first a chart, and later a table.
 CHART_ROWS = (
+    Row("DDP with bf16 autocast, at 1 Gbit/s*", 2, "Gloo", "autocast on two"),
+    Row("A team with bf16 autocast, at 1 Gbit/s*", 2, "Gloo", "autocast on two", system="team"),
+    Row("DDP with bf16 autocast, at 1 Gbit/s*", 2, "Gloo's lossy bf16 hook", "autocast on two", "gloo:bf16"),
+    Row(
+        "A team with bf16 autocast, at 1 Gbit/s*",
+        2,
+        "Gloo's lossy bf16 hook",
+        "autocast on two",
+        "gloo:bf16",
+        "team",
+    ),
     Row("A small model with DDP, on home internet", 4, "Gloo", "four homes"),
     Row("A team of fast and slow machines, on a LAN*", 4, "DDP with equal batches", "unequal", system="team"),
     Row("30 steps in which a machine is killed*", 3, "a restart by torchrun", "killed", "torchrun", "team"),
@@ -213,7 +231,7 @@ class Report:
         from matplotlib.figure import Figure
 
         bars = self.bars()
-        figure = Figure(figsize=(8, 4.3), layout="constrained")
+        figure = Figure(figsize=(8, 6), layout="constrained")
         axes = figure.subplots()
         for label, speedup in bars.items():
             axes.barh(label, speedup, height=0.6, color="#7fc4a0" if speedup > 1 else "#e8a87c")

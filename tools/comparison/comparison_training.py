@@ -1,6 +1,6 @@
 """The training program on each emulated machine. Arguments: a shared directory, and a ``Plan`` as JSON.
 
-Every system trains the same next-byte model on the same samples, and prints a ``Step`` after each step.
+Every system trains the same model on the same samples, and prints a ``Step`` after each step.
 """
 
 import gc
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from comparison_gradients import ReplayedModel
 from comparison_records import STEP_PREFIX, Plan, Step
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
@@ -31,7 +32,7 @@ MACHINE = int(os.environ.get("MACHINE") or os.environ["RANK"])  # torchrun renum
 
 
 class Training:
-    """A model with 4 MB of gradients, its optimizer, and the samples of all steps."""
+    """A next-byte model with 4 MB of gradients, its optimizer, and the samples of all steps."""
 
     def __init__(self, plan: Plan) -> None:
         torch.manual_seed(plan.seed)
@@ -54,6 +55,10 @@ class Training:
             time.sleep(len(samples) / self.plan.samples_per_s[MACHINE])
         return nn.functional.cross_entropy(model(self.x[samples].long()), self.y[samples])
 
+    def weight(self, samples: Tensor) -> int | None:
+        """Return the weight of the loss in a team, unless it is the number of samples."""
+        return None
+
     def update(self) -> None:
         self.optimizer.step()
         self.optimizer.zero_grad()
@@ -61,6 +66,35 @@ class Training:
     @torch.no_grad()
     def held_out_loss(self) -> float:
         return nn.functional.cross_entropy(self.model(self.held_out_x.long()), self.held_out_y).item()
+
+
+class ReplayedTraining(Training):
+    """Replays real gradients. Each sample stands for a text with 32 to 95 tokens."""
+
+    def __init__(self, plan: Plan) -> None:
+        torch.manual_seed(plan.seed)
+        self.plan = plan
+        self.samples = torch.randint(32, 96, (plan.steps, GLOBAL_BATCH))
+        self.model = ReplayedModel(torch.load(plan.gradients, mmap=True)[MACHINE])
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1e-3)
+
+    def loss(self, model: nn.Module, samples: Tensor) -> Tensor:
+        return model(samples)
+
+    def weight(self, samples: Tensor) -> int:
+        return int(samples.sum())
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        """Return the norm of the weights, by which machines and systems are compared."""
+        return nn.utils.parameters_to_vector(self.model.parameters()).double().norm().item()
+
+
+def bf16_hook(group: dist.ProcessGroup, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    """Do what torch's ``bf16_compress_hook`` does, which ``register_comm_hook`` accepts only with NCCL."""
+    rounded = bucket.buffer().bfloat16().div_(group.size())
+    summed = dist.all_reduce(rounded, group=group, async_op=True).get_future()
+    return summed.then(lambda done: bucket.buffer().copy_(done.value()[0]))
 
 
 def wrap(model: nn.Module, group: dist.ProcessGroup | None, option: str = "") -> nn.Module:
@@ -75,6 +109,8 @@ def wrap(model: nn.Module, group: dist.ProcessGroup | None, option: str = "") ->
     )
     if option == "fp16":
         ddp.register_comm_hook(group, fp16_compress_hook)
+    elif option == "bf16":
+        ddp.register_comm_hook(group, bf16_hook)
     elif option == "powersgd":
         state = PowerSGDState(group, matrix_approximation_rank=4, start_powerSGD_iter=2)
         ddp.register_comm_hook(state, powerSGD_hook)
@@ -125,13 +161,13 @@ def team_steps(training: Training, exchange: str) -> Iterator[tuple[int, int]]:
         follow=False,  # All machines work, as they do under DDP.
     )
     for samples in team.batches(training.samples.flatten(), GLOBAL_BATCH, shuffle=False):
-        team.backward(training.loss(training.model, samples))
+        team.backward(training.loss(training.model, samples), training.weight(samples))
         training.update()
         yield team.step + 1, team.size
 
 
 def train(system: str, plan: Plan, directory: Path) -> None:
-    training = Training(plan)
+    training = ReplayedTraining(plan) if plan.gradients else Training(plan)
     name, _, option = system.partition(":")
     if name == "torchrun":
         steps = restarting_steps(training, directory / "checkpoint.pt")
