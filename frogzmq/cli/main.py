@@ -506,6 +506,14 @@ def plan(
             help="Compute time of one training step, without communication, such as 300ms or 2s.",
         ),
     ] = "1s",
+    autocast: Annotated[
+        bool,
+        typer.Option(
+            "--autocast",
+            help="The trained weights are float32, but compute in bfloat16, as with the Trainer's bf16=True. "
+            "Their gradients compress far better.",
+        ),
+    ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
     """Estimate the step time of DDP, bfloat16, quantization and DiLoCo on your network, and recommend one.
@@ -515,7 +523,7 @@ def plan(
     """
     from frogzmq.cli.plan import show_plan
 
-    show_plan(model, machines, step, locate_runtime_dir(explicit=runtime)[0])
+    show_plan(model, machines, step, locate_runtime_dir(explicit=runtime)[0], autocast=autocast)
 
 
 @app.command()

@@ -12,13 +12,16 @@ from frogzmq.base.text import format_duration
 from frogzmq.cli.formatting import Columns, table
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.fabric.config import as_bytes, as_rate, as_seconds
+from frogzmq.fabric.core.plan.build import may_compress
 from frogzmq.fabric.daemon.bandwidth.compression import is_slow_link
 from frogzmq.fleet.commands import console
 from frogzmq.team.protocol.encodings import GradientSize
 
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
-# relative size of float32 data after the lossless compression on slow links (``wire.floats``)
-COMPRESSION_RATIO = 0.84
+# sizes after the lossless compression (``wire.floats``), relative to float32; see docs/benchmarks.md
+FLOAT32_RATIO = 0.84
+BFLOAT16_RATIO = 0.35  # also of one machine's gradient under autocast
+AUTOCAST_SUM_RATIO = 0.5
 # size after quantization relative to float32, by bit width: 256 values and a 4-byte scale replace 1024 bytes
 QUANTIZATION_RATIO = {8: 260 / 1024, 4: 132 / 1024}
 # a method is recommended only if machines compute for at least this fraction of the time
@@ -48,7 +51,9 @@ class ExchangeCost(NamedTuple):
     step_s: float  # total duration of the step
 
 
-def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list[ExchangeCost]:
+def estimate_costs(
+    nbytes: int, links: Sequence[Link], compute_s: float, *, autocast: bool = False
+) -> list[ExchangeCost]:
     """Estimate the cost of each method, ordered from the most to the least similar to DDP.
 
     Only streaming DiLoCo is assumed to overlap communication with computation. Transfers inside a site are
@@ -61,12 +66,10 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
     # The exact all-reduce sums inside each site, so a site counts as one machine.
     exact_bytes = 2 * (len(links) - 1) / len(links) * nbytes * HEADER_OVERHEAD
     equal_shards_bytes, equal_shards_s = _equal_shards_cost(nbytes, links)
-    compression_ratio = COMPRESSION_RATIO if is_slow_link(8 * min(rates)) else 1.0
+    gradient_ratio, bfloat16_ratio, float32_ratio = _sent_ratios(8 * min(rates), machine_count, autocast)
     # With shards weighted by bandwidth, the slowest machine must still transfer the model once, and the total
     # traffic is limited by the total bandwidth.
-    weighted_shards_s = compression_ratio * max(
-        nbytes * HEADER_OVERHEAD / min(rates), len(links) * exact_bytes / sum(rates)
-    )
+    weighted_shards_s = max(nbytes * HEADER_OVERHEAD / min(rates), len(links) * exact_bytes / sum(rates))
     quantized = []
     for bits, ratio in QUANTIZATION_RATIO.items():
         name = f"QuantizedState(bits={bits})"
@@ -76,14 +79,14 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
             quantized.append(
                 (f"Team with {name}", exact_bytes * ratio, exact_bytes * ratio / min(rates), cpu_s)
             )
-    ddp_bytes = exact_bytes * compression_ratio
     every = DILOCO_INNER_STEPS
+    diloco_ratio = float32_ratio / every
     blocking = [
         ("DDP over Gloo", ring_bytes, ring_bytes / min(rates), 0.0),
-        ("DDP", ddp_bytes, weighted_shards_s, 0.0),
-        ('Team with exchange="bf16"', ddp_bytes / 2, weighted_shards_s / 2, 0.0),
+        ("DDP", exact_bytes * gradient_ratio, weighted_shards_s * gradient_ratio, 0.0),
+        ('Team with exchange="bf16"', exact_bytes * bfloat16_ratio, weighted_shards_s * bfloat16_ratio, 0.0),
         *quantized,
-        (f"DiLoCo(every={every})", ddp_bytes / every, weighted_shards_s / every, 0.0),
+        (f"DiLoCo(every={every})", exact_bytes * diloco_ratio, weighted_shards_s * diloco_ratio, 0.0),
     ]
     costs = [
         ExchangeCost(name, sent, line_s, cpu_s, compute_s + line_s + cpu_s)
@@ -95,6 +98,15 @@ def estimate_costs(nbytes: int, links: Sequence[Link], compute_s: float) -> list
     ratio = QUANTIZATION_RATIO[4] / every
     name = f"DiLoCo(every={every}, fragments=4, bits=4)"
     return [*costs, ExchangeCost(name, equal_shards_bytes * ratio, equal_shards_s * ratio, 0.0, compute_s)]
+
+
+def _sent_ratios(rate_bps: float, machines: int, autocast: bool) -> tuple[float, float, float]:
+    """Return the relative sizes in which exact gradients, bfloat16 ones and DiLoCo's updates are sent."""
+    if autocast and may_compress(rate_bps):  # on a gigabit link, this assumes an idle core
+        return BFLOAT16_RATIO if machines == 2 else AUTOCAST_SUM_RATIO, BFLOAT16_RATIO, FLOAT32_RATIO
+    if is_slow_link(rate_bps):
+        return FLOAT32_RATIO, BFLOAT16_RATIO, FLOAT32_RATIO
+    return 1.0, 0.5, 1.0
 
 
 def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float]:
@@ -116,7 +128,7 @@ def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float
     return total_shards / len(links) / machine_count * nbytes * HEADER_OVERHEAD, seconds
 
 
-def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
+def show_plan(model: str, machines: str, step: str, directory: Path, *, autocast: bool) -> None:
     """Print the cost table and a recommendation. The string arguments are the raw command-line values."""
     nbytes = _parse_model_size(model)
     compute_s = _parse_step_time(step)
@@ -131,7 +143,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
             f"--machines {machines} describes a single site, whose uplink would carry no traffic. List the "
             "LAN bandwidth of each machine instead, as in --machines 1Gbit,1Gbit."
         )
-    costs = estimate_costs(nbytes, links, compute_s)
+    costs = estimate_costs(nbytes, links, compute_s, autocast=autocast)
     rows = [cost._asdict() | {"busy": compute_s / cost.step_s} for cost in costs]
     # The first row is Gloo, which is shown only for comparison.
     best = next(row for row in rows[1:] if row["busy"] >= MIN_COMPUTE_FRACTION)
@@ -164,6 +176,10 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         "'CPU' is the time to quantize on one core. A Team needs it even with a GPU, but DDP's hook does not."
     )
     print("All methods below DDP change the training result.")
+    if autocast:
+        print(f"With gradient accumulation, DDP sends about {AUTOCAST_SUM_RATIO:.0%} of Gloo's bytes.")
+    else:
+        print("With torch.autocast or the Trainer's bf16=True, DDP sends far less. Pass --autocast.")
     if has_sites:
         print("The figures assume that each site has consecutive ranks and a much faster network inside.")
     print(

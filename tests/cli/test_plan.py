@@ -16,12 +16,24 @@ def test_estimates_match_measurements_on_the_homes_layout() -> None:
 
 
 @pytest.mark.parametrize(
+    ("machines", "rate", "ratio"), [(2, 1e8, 0.35), (2, 1e9, 0.35), (4, 3e8, 0.5), (2, 1e10, 1)]
+)
+def test_autocast_shrinks_only_the_exact_gradients(machines: int, rate: float, ratio: float) -> None:
+    links = [Link("", rate, rate)] * machines
+    gloo, ddp, bf16, quantized, *_ = estimate_costs(10**8, links, 1.0, autocast=True)
+    assert ddp.line_s == pytest.approx(ratio * gloo.line_s)
+    assert bf16.line_s >= 0.35 * gloo.line_s - 1e-9
+    assert quantized == estimate_costs(10**8, links, 1.0)[3]
+
+
+@pytest.mark.parametrize(
     ("arguments", "recommended"),
     [
         ("100MB --machines 10Gbit,10Gbit", "DDP,"),
         ("25M --machines 1Gbit,1Gbit --step 2", 'Team with exchange="bf16"'),
+        ("25M --machines 1Gbit,1Gbit --step 2 --autocast", "DDP,"),
         ("25M --machines 1Gbit,1Gbit", "DiLoCo(every=30)"),  # quantizing would take half a second
-        ("25M --machines 100Mbit,100Mbit --step 12", "QuantizedState(bits=8)"),
+        ("25M --machines 100Mbit,100Mbit --step 11", "QuantizedState(bits=8)"),
         ("25m --machines 100Mbit:50Mbit,100Mbit --step 12", "QuantizedState(bits=4)"),
         ("100MB --machines homes", "DiLoCo(every=30, fragments=4, bits=4)"),
         ("1.3B --machines homes --step 2", "DiLoCo(every=320, fragments=4, bits=4)"),

@@ -13,6 +13,7 @@ from torch.autograd import backward as unwatched_backward
 from frogzmq import Team
 from frogzmq.fabric.wire.floats import compress_floats
 from frogzmq.team.gradients.exchange import _Operations
+from frogzmq.team.gradients.messages import StepLogger
 
 pytestmark = pytest.mark.torch
 
@@ -120,6 +121,16 @@ def test_the_scaled_losses_give_a_single_process_result(scripted, kind, micro_ba
     script = partial(train, kind, micro_batch_size, autocast=False)
     for member in scripted.run(script, script, speeds=SPEEDS):
         assert error_of(member, kind) < 1e-4
+
+
+@pytest.mark.parametrize("autocast", [False, True])
+def test_a_slow_team_is_advised_to_send_bfloat16_only_without_autocast(scripted, monkeypatch, autocast):
+    advice = []
+    monkeypatch.setattr(
+        StepLogger, "log_speed", lambda _, steps, __: advice.append(steps.gradient.savings(10))
+    )
+    scripted.run(*[partial(train, "weight", 3, autocast=autocast)] * 2, speeds=SPEEDS)
+    assert {'exchange="bf16"' in options for options in advice} == {not autocast}
 
 
 def train_in_two_passes(second_pass):

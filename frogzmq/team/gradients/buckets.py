@@ -14,6 +14,8 @@ from torch import Tensor
 from frogzmq.backend.tensors.packing import unpack
 from frogzmq.base.platform.shared_memory import map_private
 
+SAMPLED_VALUES = 1000
+
 
 @dataclass
 class _Block:
@@ -72,6 +74,14 @@ class BucketedGradients(Mapping[str, Tensor]):
     @property
     def nbytes(self) -> int:
         return sum(view.nbytes for view in self.borrowed.values())
+
+    def come_from_autocast(self) -> bool:
+        """Return whether most float32 values end in a zero byte, judging by a sample of one bucket."""
+        bucket = max(set(self._buckets.values()), key=len, default=None)
+        if bucket is None or bucket.dtype != torch.float32:
+            return False
+        bits = bucket.numpy().view(np.uint32)[:: len(bucket) // SAMPLED_VALUES | 1]
+        return bool(2 * np.count_nonzero(bits & 0xFF) < np.count_nonzero(bits))
 
     def __getitem__(self, name: str) -> Tensor:
         view = self.borrowed[name]

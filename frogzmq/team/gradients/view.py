@@ -13,11 +13,12 @@ from frogzmq.fabric.wire.team import StepReport, Weighting
 from frogzmq.team import schedule
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.gather import ReportGatherer
+from frogzmq.team.gradients.buckets import BucketedGradients
 from frogzmq.team.gradients.exchange import Exchanged
 from frogzmq.team.gradients.retries import Retries
 from frogzmq.team.gradients.speedup import SpeedupMeter
 from frogzmq.team.gradients.timing import reported_paces
-from frogzmq.team.protocol.encodings import GradientSize
+from frogzmq.team.protocol.encodings import BFLOAT16_BITS, FLOAT32_BITS, GradientSize
 from frogzmq.team.protocol.events import Choice, View
 from frogzmq.team.protocol.payoff import Payoff, Suffices, Timing
 from frogzmq.team.schedule import Spans
@@ -64,7 +65,7 @@ class ViewSteps:
     ) -> None:
         self.view = view
         self.group = group
-        self.gradient = gradient
+        self._has_seen_gradients = False
         group.segment_bytes = SEGMENT_BYTES
         group.max_segments_in_flight = SEGMENTS_IN_FLIGHT
         self.names = [str(member) for member in view.members]
@@ -80,6 +81,16 @@ class ViewSteps:
         self.gatherers = {has_probe: ReportGatherer(group) for has_probe in (False, True)}
 
     @property
+    def gradient(self) -> GradientSize:
+        return self.payoff.gradient
+
+    def _note_precision(self, gradients: BucketedGradients) -> None:
+        """Keep the advice from promising a saving by bfloat16 that compression has already made."""
+        self._has_seen_gradients = True
+        if self.gradient.bits == FLOAT32_BITS and gradients.come_from_autocast():
+            self.payoff.gradient = self.gradient._replace(bits=BFLOAT16_BITS)
+
+    @property
     def estimated_weight(self) -> float:
         """The expected total weight of the current step. The members send their gradients in this unit."""
         return max(sum(map(schedule.count, self.assigned)), 1) * self.weight_per_sample
@@ -92,6 +103,8 @@ class ViewSteps:
     def conclude(self, exchanged: Exchanged) -> dict[str, Any]:
         """Return the ``StepResult`` of the current step, and prepare for the next one."""
         reports = exchanged.reports
+        if isinstance(exchanged.gradients, BucketedGradients) and not self._has_seen_gradients:
+            self._note_precision(exchanged.gradients)
         self.retries.record(self.assigned, reports)
         counted = {
             member.beat.id: schedule.without(spans, report.skipped) if report.finite else []

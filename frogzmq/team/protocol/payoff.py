@@ -64,7 +64,7 @@ class Payoff:
         self._members = view.members
         self._sizes = sizes
         self._suffices = suffices
-        self._gradient = gradient
+        self.gradient = gradient
         self._steps = 0
         self._window: list[Sequence[Timing]] = []
         self._shortest_step_s = math.inf
@@ -126,7 +126,7 @@ class Payoff:
             f", and the work saves only {saved_s:.1f} s. Working would pay with over "
             f"{math.ceil(added_s / saved_s)} times the samples per step, and gain at most {limit:.0%}."
         )
-        for name, shortened_s in self._gradient.savings(together.network_s).items():
+        for name, shortened_s in self.gradient.savings(together.network_s).items():
             gain = without.step_s / (self.step_s - shortened_s) - 1
             if gain >= MIN_ADVISED_GAIN:
                 return f"{text} The lossy {option(name)} would gain about {gain:.0%}."

@@ -118,10 +118,11 @@ def test_cache_holds_few_large_chunks_and_none_with_a_single_receiver() -> None:
 class Machine:
     """Feeds a policy in virtual time. Compression takes ``cost`` cores while it is on."""
 
-    def __init__(self, cost: float = 0.15) -> None:
+    def __init__(self, cost: float = 0.15, ratio: float = 0.85) -> None:
         self.policy = FastLinkPolicy(cores=8)
         self.clocks = CpuClocks(0.0, 0.0, 0.0)
         self.cost = cost
+        self.ratio = ratio  # of the compressed size
 
     def run(
         self, bps: float, idle: float, loop: float = 0.3, busy: float = 1.0, samples: int = 30
@@ -133,9 +134,18 @@ class Machine:
             self.clocks = CpuClocks(
                 wall_s + 0.1, idle_s + max(idle - cost, 0) / 10, loop_s + (loop + cost) / 10
             )
-            self.policy.sample(self.clocks, int(bps / 80), busy / 10)
+            saved_bytes = int(bps / 80 * (1 / self.ratio - 1)) if self.policy.compresses else 0
+            self.policy.sample(self.clocks, int(bps / 80), busy / 10, saved_bytes)
             decisions.append(self.policy.compresses)
         return decisions
+
+
+@pytest.mark.parametrize(("ratio", "continues"), [(0.35, True), (0.85, False)])
+def test_compression_continues_without_an_idle_core_only_if_it_halves_the_traffic(ratio, continues) -> None:
+    machine = Machine(ratio=ratio)
+    assert not any(machine.run(1e9, idle=0))
+    assert machine.run(1e9, idle=1)[-1]
+    assert machine.run(1e9, idle=0)[-1] == continues
 
 
 @pytest.mark.parametrize(
