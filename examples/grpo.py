@@ -4,7 +4,7 @@
     python examples/grpo.py
 
 Run it in several terminals, or on several paired machines. Each process generates for its own prompts, and
-can be killed or started at any time. For several processes on one CPU, set OMP_NUM_THREADS=1.
+can be killed or started at any time.
 """
 
 # A worker installs these if it lacks them.

@@ -135,10 +135,11 @@ class Report:
         return self.ratios(row.case, row.rival_system, row.system)
 
     def origin(self) -> str:
-        return distinct(
+        origins = (
             f"Commit `{results.versions.commit}`, {results.processor}, {results.versions.cores} cores."
             for results in self.results
         )
+        return " ".join(dict.fromkeys(origins))
 
     def summary(self) -> str:
         rows = [
@@ -220,7 +221,7 @@ class Report:
 
     def bars(self) -> dict[str, float]:
         """Return the chart's speedups by label."""
-        lora = "LoRA with the Trainer, on home internet\n4 machines, compared with Gloo"
+        lora = "Float32 LoRA with the Trainer, on home internet\n4 machines, compared with Gloo"
         bars = {lora: LORA_GLOO_STEP_S / LORA_TEAM_STEP_S}
         for row in self.measured(CHART_ROWS):
             label = f"{row.workload}\n{row.machines} machines, compared with {row.rival}"

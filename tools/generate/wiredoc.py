@@ -256,10 +256,10 @@ def peer_part() -> Iterator[str]:
         f"A payload of up to {limits.SINGLE_FRAME_BYTES} bytes may instead follow the header in frame 1.\n\n"
         "If `width` is 0, the payload is `size` uncompressed bytes. If it is 255, the chunk is\n"
         "[sparse](#sparse-chunk). Otherwise the payload consists of\n"
-        "little-endian elements of `width` bytes and is compressed. Each element is split into byte\n"
-        "planes, least significant first: 1 + 1 bytes for width 2, 2 + 1 + 1 for width 4, and\n"
-        "4 + 2 + 1 + 1 for width 8. The payload holds the stored length of each plane (u32), followed by\n"
-        "the planes. A plane that has its full length is uncompressed. A shorter one is a single\n"
+        "little-endian elements of `width` bytes and is compressed. They are split into one plane for\n"
+        "each of their 2, 4 or 8 bytes, least significant first. The payload holds the stored length of\n"
+        "each plane (u32), followed by the planes. A plane of length 0 has only zeros, and one that has\n"
+        "its full length is uncompressed. A shorter one is a single\n"
         "Zstandard frame (RFC 8878) that includes its content size.\n"
     )
     yield from struct_rows(list(frames.CHUNK_LAYOUT), "ChunkHeader")
