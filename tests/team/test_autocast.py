@@ -133,6 +133,24 @@ def test_a_slow_team_is_advised_to_send_bfloat16_only_without_autocast(scripted,
     assert {'exchange="bf16"' in options for options in advice} == {not autocast}
 
 
+def train_with_a_hook(in_team):
+    model, optimizer = make_model()
+    weight = model[0].weight
+    weight.register_hook(lambda gradient: gradient + 0.1 * weight.detach())
+    team = Team(model, optimizer) if in_team else None
+    for x in team.batches(X, BATCH, shuffle=False) if team else X.split(BATCH):
+        loss = model(x).square().mean()
+        team.backward(loss) if team else loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return values_of(model)
+
+
+def test_a_hook_on_a_parameter_sees_the_gradient_of_the_scripts_own_loss(scripted):
+    for member in scripted.run(*[partial(train_with_a_hook, True)] * 2, speeds=SPEEDS):
+        torch.testing.assert_close(member.value, train_with_a_hook(False))
+
+
 def train_in_two_passes(second_pass):
     """Each half of the loss has its own backward pass."""
     model, optimizer = make_model()

@@ -268,7 +268,8 @@ class GradientLoop(TrainingLoop):
         self._has_placeholder = not schedule.intersection(share, batch.spans)
         upcoming = self._selector.forecast_steps(position, steps, steps.assigned, self._is_complete)
         loaded = self._start_batch(batch, upcoming, steps.weight_per_sample)
-        if len(steps.assigned) > 1 and self._gradient_size.bits == FLOAT32_BITS:
+        sends_float32 = len(steps.assigned) > 1 and self._gradient_size.bits == FLOAT32_BITS
+        if sends_float32 and not self._replica.has_gradient_hooks():
             estimate = steps.estimated_weight
             self._accumulator.sent_unit = lambda: estimate * self._loss_scaling.unshared_scale()
         return loaded

@@ -180,6 +180,11 @@ class Replica:
             parameter = optimized[-1]
             self._leftover_hook = parameter.register_hook(check)  # type: ignore[no-untyped-call]
 
+    def has_gradient_hooks(self) -> bool:
+        """Return whether the script has hooks on parameters, which may depend on a gradient's scale."""
+        hooks = sum(len(parameter._backward_hooks or ()) for parameter in self.parameters.values())
+        return hooks > (self._leftover_hook is not None)
+
     def close(self) -> None:
         if self._leftover_hook is not None:
             self._leftover_hook.remove()
