@@ -510,7 +510,7 @@ def plan(
         bool,
         typer.Option(
             "--autocast",
-            help="The trained weights are float32, but compute in bfloat16, as with the Trainer's bf16=True. "
+            help="The trained weights are float32, but compute in 16 bits, as with the Trainer's bf16=True. "
             "Their gradients compress far better.",
         ),
     ] = False,

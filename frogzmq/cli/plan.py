@@ -29,6 +29,13 @@ MIN_COMPUTE_FRACTION = 0.8
 # DiLoCo's inner (local) steps between two synchronizations; streaming DiLoCo gets more if the link is slow
 DILOCO_INNER_STEPS = 30
 HEADROOM = 1.5  # the inner steps of streaming DiLoCo must take this many times as long as the exchange
+_AUTOCAST_HINT = (
+    "With torch.autocast or the Trainer's bf16=True, DDP and a Team send far less. Pass --autocast."
+)
+_AUTOCAST_NOTE = (
+    "Compression is assumed to be on, which needs an idle core on a gigabit link. With gradient\n"
+    "accumulation, exact gradients are 25% to 45% larger."
+)
 _PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
 
 
@@ -164,7 +171,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path, *, autocast
     count = f"{machine_count} in {len(links)} sites" if has_sites else str(machine_count)
     sender = "site" if has_sites else "machine"
     slowest_rate = min(slowest.up, slowest.down)
-    print(f"Machines: {count}. Slowest link: {slowest.name}, {slowest_rate / 1e6:.4g} Mbit/s.")
+    print(f"Machines: {count}. Slowest link: {slowest.name}, {slowest_rate / 1e6:,.6g} Mbit/s.")
     console().print(table(columns, rows, len(rows)))
     print(
         f"Recommended: {best['name']}, the method closest to DDP that spends at least "
@@ -176,10 +183,8 @@ def show_plan(model: str, machines: str, step: str, directory: Path, *, autocast
         "'CPU' is the time to quantize on one core. A Team needs it even with a GPU, but DDP's hook does not."
     )
     print("All methods below DDP change the training result.")
-    if autocast:
-        print(f"With gradient accumulation, DDP sends about {AUTOCAST_SUM_RATIO:.0%} of Gloo's bytes.")
-    else:
-        print("With torch.autocast or the Trainer's bf16=True, DDP sends far less. Pass --autocast.")
+    if may_compress(slowest_rate):
+        print(_AUTOCAST_NOTE if autocast else _AUTOCAST_HINT)
     if has_sites:
         print("The figures assume that each site has consecutive ranks and a much faster network inside.")
     print(

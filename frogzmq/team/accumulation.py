@@ -161,7 +161,7 @@ class Accumulator:
     def _weigh_explicitly(self, weight: float) -> float:
         samples = count(self.part)
         if weight and not self.unit:
-            # An estimate of the total keeps the factors below 1, so that float16 gradients do not overflow.
+            # An estimate of the total keeps the factors small, so that float16 gradients do not overflow.
             estimate = self._samples * max(weight / samples, self._weight_per_sample)
             self.unit = self._sendable(weight if samples == self._samples else estimate)
         self.weightings.add(Weighting.EXPLICIT)

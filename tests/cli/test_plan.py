@@ -65,6 +65,11 @@ def test_error_names_the_invalid_argument(tmp_path: Path, arguments: str, expect
     assert expected in frogzmq(tmp_path, "plan", *arguments.split(), code=2)
 
 
+@pytest.mark.parametrize(("rate", "has_hint"), [("1Gbit", True), ("10Gbit", False)])
+def test_autocast_is_suggested_only_for_a_link_that_is_compressed(tmp_path: Path, rate, has_hint) -> None:
+    assert ("--autocast" in frogzmq(tmp_path, "plan", "25M", "--machines", f"{rate},{rate}")) == has_hint
+
+
 def test_exact_all_reduce_treats_a_site_as_one_machine_but_the_quantized_hook_does_not() -> None:
     sites = [Link("a", 8e6, 8e7, machines=3), Link("b", 8e7, 4e6, machines=2)]
     gloo, ddp, _, quantized, *_ = estimate_costs(1_000_000, sites, 1.0)
