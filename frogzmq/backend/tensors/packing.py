@@ -36,7 +36,7 @@ def pack(tensors: Sequence[Tensor]) -> Tensor:
 def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """Split a flat tensor into views with the shapes of ``like``."""
     parts = flat.split_with_sizes([tensor.numel() for tensor in like])
-    return list(map(Tensor.view_as, parts, like))  # which takes half the time of ``view``
+    return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
 def bounded_groups(tensors: Sequence[Tensor]) -> Iterator[tuple[slice, list[Tensor]]]:
