@@ -241,6 +241,7 @@ def own_script(empty_script: Path) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(script_process, "_process", script_process.ScriptProcess(time.time()))
         patch.setattr(script_process, "_script", lambda: empty_script)
+        patch.setattr("frogzmq.base.advice._uses_flags", False)  # `--team` sets it for the whole process
         patch.setattr(project_files, "_INSTALLED", [*project_files._INSTALLED, Path(__file__).parents[1]])
         # An xdist worker has no script, so its arguments would be ignored like those of a notebook.
         patch.setattr(sys.modules["__main__"], "__file__", str(empty_script), raising=False)

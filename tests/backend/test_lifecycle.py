@@ -175,5 +175,6 @@ def test_torch_autoloads_only_the_registration_of_the_backend() -> None:
             "frogzmq.backend",
             "frogzmq.backend.lone_ranks",
             "frogzmq.backend.register",
+            "frogzmq.backend.thread_setting",
             "frogzmq.backend.torch_version",
         }

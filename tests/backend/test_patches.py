@@ -112,6 +112,8 @@ def test_importing_torch_changes_only_what_is_documented() -> None:
         "torch.distributed.rendezvous._env_rendezvous_handler.__code__",
         "torch.distributed.rendezvous._rendezvous_handlers.env",
         "torch.distributed.rendezvous._rendezvous_handlers.env.__code__",
+        "torch.set_num_threads",
+        "torch.set_num_threads.__code__",
     ]
     assert "torch.distributed.nn" in launched
     assert repeated == []

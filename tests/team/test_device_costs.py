@@ -99,13 +99,13 @@ def results(members, *functions):
 
 def train(kind, exchange=None, has_own_backward=False):
     def own_backward(step, indices):
-        def compute():
+        def compute(factor):
             loss = run.loss(run.model, indices)
-            loss.backward()
+            (loss * factor).backward()
             return loss
 
         weight = float(TOKENS[indices].sum())
-        step.loop.accumulate(compute, weight, weight)
+        step.loop.accumulate(compute, weight, weight, may_scale=True)
         run.team.backward(torch.zeros((), device=run.where), weight=0)
 
     run = Run(kind, exchange=exchange)
