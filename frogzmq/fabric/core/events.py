@@ -415,7 +415,7 @@ class UplinkSample:
 
 @dataclass(slots=True)
 class FastLinkFound:
-    """The link to a peer has recently carried a rate at which compression does not pay."""
+    """The link to a peer has just carried a rate at which compression hardly pays."""
 
     peer: PeerId
 

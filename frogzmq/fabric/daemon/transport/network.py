@@ -13,6 +13,7 @@ from frogzmq.base.types import GroupId, PeerId
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.core.connections.contact import AMPLE_BPS, address_of, is_loopback
 from frogzmq.fabric.core.events import LinkReceived
+from frogzmq.fabric.core.plan.build import may_compress
 from frogzmq.fabric.daemon.bandwidth.compression import (
     MIN_FAST_LINK_CHUNK_BYTES,
     CpuClocks,
@@ -200,7 +201,7 @@ class PeerNetwork:
         rate = uplink.sample(now)
         self._sample_fast_link()
         self._find_fastest_links(now, now - previous_sample_at)
-        self._report_fast_links(now)
+        self._report_fast_links(now - previous_sample_at)
         transport.scheduler.update_rate(now)
         transport.add_lanes(uplink.lossy_hosts)
         for peer in transport.peers_at(uplink.progressing_hosts | transport.scheduler.backlogged_hosts()):
@@ -250,8 +251,9 @@ class PeerNetwork:
             if 8 * nbytes > HASHING_BPS * elapsed_s:
                 self._fast_until[host] = now + FAST_LINK_TTL_S
 
-    def _report_fast_links(self, now: float) -> None:
-        hosts = frozenset(host for host, until in self._fast_until.items() if now < until)
+    def _report_fast_links(self, elapsed_s: float) -> None:
+        acked = self.uplink.acked_bytes
+        hosts = frozenset(host for host, nbytes in acked.items() if not may_compress(8 * nbytes / elapsed_s))
         for peer in self.transport.peers_at(hosts):
             self.driver.feed(events.FastLinkFound(PeerId(peer)))
 

@@ -296,6 +296,13 @@ def test_only_a_link_that_recently_carried_a_very_high_rate_is_faster_than_hashi
         assert [peer for peer in links if PeerNetwork.is_faster_than_hashing(network, peer)] == expected
 
 
+def test_only_a_link_that_carries_far_more_than_a_gigabit_is_reported_as_fast() -> None:
+    uplink = Mock(acked_bytes={"full gigabit": 12_500_000, "10G with a slow CPU": 29_000_000})
+    network = Mock(uplink=uplink, transport=Mock(peers_at=sorted))
+    PeerNetwork._report_fast_links(network, 0.1)
+    assert [call.args[0].peer for call in network.driver.feed.call_args_list] == ["10G with a slow CPU"]
+
+
 def test_background_chunks_wait_for_those_of_later_operations() -> None:
     scheduler, (lanes,) = make_scheduler(125.0, "one")
     scheduler.put(lanes, 0, b"", bytes(CHUNK), 1.0)  # uses up the tokens
