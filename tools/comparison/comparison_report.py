@@ -135,11 +135,10 @@ class Report:
         return self.ratios(row.case, row.rival_system, row.system)
 
     def origin(self) -> str:
-        origins = (
+        return distinct(
             f"Commit `{results.versions.commit}`, {results.processor}, {results.versions.cores} cores."
             for results in self.results
         )
-        return " ".join(dict.fromkeys(origins))
 
     def summary(self) -> str:
         rows = [
