@@ -179,6 +179,10 @@ VARIABLES: dict[str, tuple[str, str]] = {
         "exists on Linux for testing. The peer and its ranks must use the same value.",
         "`linux` on Linux, otherwise `portable`",
     ),
+    "FROGZMQ_DASHBOARD_TOKEN": (
+        "The token that the dashboard of `frogzmq peek --web` requires, so that its address stays the same.",
+        "a new random token at each start",
+    ),
     "FROGZMQ_LOG_LEVEL": (
         "The peer's log level: `debug`, `info`, `warning` or `error`. Overrides the `log_level` setting.",
         "`info`",
@@ -195,6 +199,7 @@ JOB_OUTPUT_VARIABLE = "FROGZMQ_JOB_OUTPUT"
 RESTARTED_VARIABLE = "FROGZMQ_RESTARTED"
 LAUNCH_VARIABLE = "FROGZMQ_LAUNCH"
 HOOKS_VARIABLE = "FROGZMQ_HOOKS"  # `programs.hooks` repeats it, because importing this module is slow
+DASHBOARD_TOKEN_VARIABLE = "FROGZMQ_DASHBOARD_TOKEN"
 TURN_VARIABLE = "FROGZMQ_HAS_TURN"
 DEFAULT_THREADS_VARIABLE = "FROGZMQ_DEFAULT_THREADS"
 MAX_MEMORY_VARIABLE = "FROGZMQ_MAX_MEMORY"

@@ -33,6 +33,7 @@ from frogzmq.team.protocol.roster import ACTIVE_PHASES, seniority
 from frogzmq.team.protocol.samples import NOT_COMPARED, are_comparable
 from frogzmq.team.protocol.states import State
 from frogzmq.team.protocol.stepping import Stepping
+from frogzmq.team.recording import TeamRecorder
 from frogzmq.team.session import is_recoverable
 from frogzmq.team.state.checkpoint import Checkpoint, decision
 from frogzmq.team.state.checkpoint.choice import DirectoryChoice
@@ -170,6 +171,9 @@ class TeamMember:
         self.exchange_s = 0.0
         self.finishers: list[MemberInfo] = []
         self.on_publish: Callable[[], None] = lambda: None
+        if self._name is not None:
+            self._training.record = session.open_record(plan.launch, self._name)
+        self._recorder = TeamRecorder(driver)
         self._start_driver()
 
     def _start_driver(self) -> None:
@@ -386,6 +390,7 @@ class TeamMember:
             self._has_begun = True
             self._settle(reply.result.position if isinstance(reply, events.ReplayStep) else self.position)
             self._check_other_teams()
+        self._recorder.observe(reply.view if isinstance(reply, events.RunStep) else None)
         if isinstance(reply, events.Finish):
             self.finishers = reply.members
             leader = reply.members[0]

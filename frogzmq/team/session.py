@@ -17,6 +17,7 @@ from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.handles import PendingReply
 from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
+from frogzmq.fabric.client.launches import LaunchInfo
 from frogzmq.fabric.client.lifecycle import summarize_error
 from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.client.snapshot import PeerSnapshot
@@ -29,6 +30,8 @@ from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived, LoadingSa
 from frogzmq.fabric.wire.messages.jobs import JobJoin, ParticipantState
 from frogzmq.fabric.wire.messages.pairing import AdmitMachines, Enroll
 from frogzmq.team.launch.machines import Launch
+from frogzmq.team.launch.names import TeamName
+from frogzmq.team.launch.record import MemberRecord
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.requirements import AnnouncedMachines
 
@@ -205,6 +208,10 @@ class TeamSession:
                 log_routine(logger, "%s: %s", self.job, text)
             else:
                 logger.warning("%s: %s", self.job, text)
+
+    def open_record(self, launch: LaunchInfo, name: TeamName) -> MemberRecord | None:
+        """Begin to store how this member's run goes, unless a worker or a launcher does that."""
+        return None if self.under_worker or launch.record else MemberRecord(name, self.job)
 
     def record_step(self, step: int, fraction_done: float = 0.0, **details: Any) -> None:
         """Report the progress for monitoring. See ``TrainingProgress.record_step``."""

@@ -18,6 +18,7 @@ from frogzmq.backend import lone_ranks
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.jobs import derive_job_name, qualify_job_name
 from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.client.script_metrics import named_values
 from frogzmq.fabric.config import as_range, environment
 from frogzmq.fabric.store.checkpoints import CheckpointFiles
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
@@ -453,13 +454,14 @@ class Team:
             raise ConfigError(f"{expected}, but has the shape {list(loss.shape)}.")
         self._running.backward(loss, None if weight is None else as_weight(weight, "team.backward(): weight"))
 
-    def log(self, **metrics: float | Tensor) -> None:
+    def log(self, values: Mapping[str, float | Tensor] | None = None, /, **metrics: float | Tensor) -> None:
         """Average metrics over the members, and show them in `frogzmq peek`, `/metrics` and `stats()`.
 
         Each member's value is weighted by its number of samples. This does not wait for the other members:
         the values travel with the next gradient exchange. Any subset of the members can log a name.
 
         Args:
+            values: Metrics by name, for names such as `"val/accuracy"`.
             **metrics: Numbers or one-element tensors, by name. The name `loss` is reserved.
 
         Raises:
@@ -470,7 +472,7 @@ class Team:
             team.log(accuracy=(logits.argmax(1) == y).float().mean())
             ```
         """
-        self._running.log(metrics)
+        self._running.log(named_values(values, metrics, "team.log"))
 
     def evaluate(
         self, dataset: Any, function: Callable[[Any], Any], batch_size: int = 32, **loader: Any

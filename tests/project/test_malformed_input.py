@@ -28,12 +28,12 @@ from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.fabric.ssh.destination import Destination
 from frogzmq.fabric.store.checkpoint_entries import CheckpointLabel
 from frogzmq.fleet.local.bar_records import BarExtractor
+from frogzmq.fleet.local.failure_cause import find_cause
 from frogzmq.fleet.local.screen import RankScreen
 from frogzmq.fleet.remote.dependencies import reader
 from frogzmq.fleet.remote.gitignore import Rules
 from frogzmq.fleet.remote.hours import Hours
 from frogzmq.fleet.remote.launcher.sweep_file import read_sweep
-from frogzmq.fleet.remote.worker.failure_cause import find_cause
 from frogzmq.fleet.remote.worker.settings import SettingsFile
 from frogzmq.streaming import budgets
 from frogzmq.workbench.campaign.record import read_record

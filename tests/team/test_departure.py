@@ -100,4 +100,4 @@ def test_the_event_log_names_an_uncaught_exception(tmp_path):
             subprocess.run([sys.executable, "-c", KEEPS_ITS_ITERATOR], env=env, check=False).returncode == 1
         )
         peer.wait_for(lambda state: not any(row["parties"] for row in state["jobs"]))
-        assert "at step 0: it crashed with OutOfMemoryError: CUDA out" in frogzmq(peer.runtime_dir, "events")
+        assert "at step 0: it crashed with OutOfMemoryError\n" in frogzmq(peer.runtime_dir, "events")

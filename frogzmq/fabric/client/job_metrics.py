@@ -1,4 +1,4 @@
-"""The metrics of a job on a worker. Its processes write them to a file, which outlasts them."""
+"""The metrics of a run on one machine. Its processes write them to a file, which outlasts them."""
 
 from __future__ import annotations
 
@@ -14,13 +14,22 @@ from pydantic import ValidationError
 from frogzmq.base.platform import files, forks
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import BestModel, JobMetrics
-from frogzmq.fabric.wire.metrics import LOSS, MAX_METRICS, Curve, CurvePoint, MetricValue, encode_value
+from frogzmq.fabric.wire.metrics import (
+    LOSS,
+    MAX_METRICS,
+    Curve,
+    CurvePoint,
+    MetricValue,
+    TeamSummary,
+    encode_value,
+    join_curves,
+)
 from frogzmq.fabric.wire.reports import printable
 
 FILE_NAME = "metrics.json"
 UNSAVED_FILE_NAME = "metrics-unsaved.json"  # Its first line has the values that are newer than that file.
 SAVE_INTERVAL_S = 1.0
-OTHER_CURVE_POINTS = 32  # for each metric except the loss, so that all of them fit into one reply
+SHARED_POINTS = 1024  # for all curves except that of the loss, so that they fit into one reply
 LOCK_WAIT_S = 0.2  # for another process of the job that is writing the file
 
 
@@ -33,7 +42,7 @@ def read_metrics(directory: Path) -> JobMetrics:
         return saved
     curves = dict(saved.curves)
     for name, points in unsaved.curves.items():
-        curves[name] = _new_curve(name, [*curves.get(name, []), *points]).points
+        curves[name] = _new_curve(name, [*curves.get(name, []), *points], len(latest)).points
     return saved.model_copy(update={"step": unsaved.step, "latest": latest, "curves": curves})
 
 
@@ -57,6 +66,7 @@ class MetricsFile:
         self._latest: dict[str, MetricValue] = {}
         self._curves: dict[str, Curve] = {}
         self._best: BestModel | None = None
+        self._team: TeamSummary | None = None
         self._next_save_at = -math.inf
         self._has_new_step = False
         self._unsaved: set[str] = set()
@@ -77,7 +87,27 @@ class MetricsFile:
             if self._can_track(name):
                 self._unsaved.add(name)
                 self._latest[name] = encode_value(float(value))
-                self._curves.setdefault(name, _new_curve(name)).add_value(step, float(value))
+                if name not in self._curves:
+                    self._set_curve(name, [])
+                self._curves[name].add_value(step, float(value))
+
+    def record_team(self, team: TeamSummary) -> None:
+        self._team = team
+
+    def prepend(self, earlier: JobMetrics) -> None:
+        """Add the steps from before this process's first one."""
+        for name, points in earlier.curves.items():
+            if points and name in earlier.latest and self._can_track(name):
+                own = self._curves[name].points if name in self._curves else []
+                self._set_curve(name, join_curves(points, own))
+                self._latest.setdefault(name, earlier.latest[name])
+                self._unsaved.add(name)
+
+    def snapshot(self) -> JobMetrics:
+        curves = {name: list(curve.points) for name, curve in self._curves.items()}
+        return JobMetrics(
+            step=self._step, latest=dict(self._latest), best=self._best, team=self._team, curves=curves
+        )
 
     def record_best(
         self, step: int, values: Mapping[str, float], metric: str, greater_is_better: bool
@@ -106,7 +136,8 @@ class MetricsFile:
 
     def save(self) -> None:
         """Write any changes. This runs in the training loop, so it neither waits for the disk nor fails."""
-        if not (self._has_new_step or self._unsaved or self._best != self._seen.best) or self.is_inherited:
+        has_changed = (self._best, self._team) != (self._seen.best, self._seen.team)
+        if not (self._has_new_step or self._unsaved or has_changed) or self.is_inherited:
             return
         with suppress(OSError):
             lock = files.open_directory_lock(self._directory)
@@ -120,6 +151,13 @@ class MetricsFile:
     def _can_track(self, name: str) -> bool:
         return name in self._curves or len(self._curves) < MAX_METRICS
 
+    def _set_curve(self, name: str, points: list[CurvePoint]) -> None:
+        """Replace or add a curve. A new one leaves fewer points for the others."""
+        if name not in self._curves:
+            count = len(self._curves) + 1
+            self._curves = {key: _new_curve(key, curve.points, count) for key, curve in self._curves.items()}
+        self._curves[name] = _new_curve(name, points, len({name, *self._curves}))
+
     def _merge(self, stored: JobMetrics) -> None:
         """Adopt what other processes have written, unless this one has a value for the same or a later step.
 
@@ -128,19 +166,25 @@ class MetricsFile:
         seen, self._seen = self._seen, stored
         if self._best == seen.best:
             self._best = stored.best
+        if self._team is None or self._team == seen.team:
+            self._team = stored.team
+        elif stored.team and stored.team.run_id == self._team.run_id:
+            self._team = self._team.with_departures(stored.team.departures)
         if stored.step not in (None, seen.step):
             self._step = max(stored.step or 0, self._step or 0) if self._has_new_step else stored.step
         for name, value in stored.latest.items():
             points = stored.curves.get(name)
             if not points or points == seen.curves.get(name) or not self._can_track(name):
                 continue
-            if name not in self._unsaved or points[-1][0] > self._curves[name].points[-1][0]:
+            own = self._curves[name].points if name in self._curves else []
+            if name not in self._unsaved or points[-1][0] > own[-1][0]:
                 self._latest[name] = value
-                self._curves[name] = _new_curve(name, points)
+                self._set_curve(name, join_curves(own, points))
+            else:  # the other process may know earlier steps
+                self._set_curve(name, join_curves(points, own))
 
     def _write(self) -> None:
-        curves = {name: list(curve.points) for name, curve in self._curves.items()}
-        metrics = JobMetrics(step=self._step, latest=dict(self._latest), best=self._best, curves=curves)
+        metrics = self.snapshot()
         unfinished = self._directory / f"metrics-{self._pid}.partial"
         unfinished.write_text(metrics.model_dump_json(), encoding="utf-8")
         files.replace(unfinished, self._directory / FILE_NAME)
@@ -153,8 +197,9 @@ def _stored_name(name: str) -> str:
     return printable(name)[: limits.METRIC_NAME_CHARS]
 
 
-def _new_curve(name: str, points: Iterable[CurvePoint] = ()) -> Curve:
-    curve = Curve(limits.CURVE_POINTS if name == LOSS else OTHER_CURVE_POINTS)
+def _new_curve(name: str, points: Iterable[CurvePoint], curve_count: int) -> Curve:
+    shared_points = min(SHARED_POINTS // max(curve_count, 1), limits.CURVE_POINTS)
+    curve = Curve(limits.CURVE_POINTS if name == LOSS else shared_points)
     for point in points:
         curve.add_point(point)
     return curve

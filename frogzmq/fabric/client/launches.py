@@ -34,6 +34,7 @@ class LaunchInfo(BaseModel):
     seed: int | None = None  #: As in a ``CheckpointRecord``.
     directory: str = ""  #: The launcher's working directory.
     output: str = ""  #: On a worker, the directory of ``--output``.
+    record: str = ""  #: Without ``--on``, the directory of the launcher's ``RunRecord``.
     journal: str = ""  #: The path of this process's journal.
     number: int = 1  #: That of the training run that is about to begin. The process counts them.
 

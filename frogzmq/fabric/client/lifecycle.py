@@ -56,6 +56,7 @@ from frogzmq.fabric.runtime.control import ControlConnection
 from frogzmq.fabric.runtime.directories import LOG_NAME, SOCKET_NAME
 from frogzmq.fabric.store import space
 from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.reports import quote_private
 
 logger = logging.getLogger("frogzmq.client.lifecycle")
 
@@ -395,7 +396,7 @@ def summarize_error(error: BaseException) -> str:
         return "interrupted"
     text = str(error).strip().partition("\n")[0]
     name = type(error).__name__
-    return f"{name}: {text}" if text else name
+    return f"{name}: {quote_private(text)}" if text else name
 
 
 def _on_uncaught(error_type: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

@@ -19,17 +19,19 @@ from frogzmq.base.platform import forks
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client.handles import PendingReply
 from frogzmq.fabric.client.session import PeerSession
-from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.fabric.config import LAUNCH_VARIABLE, WORKER_JOB_VARIABLE, environment
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.monitoring import MetricUpdate, Peek, ProgressReport
-from frogzmq.fabric.wire.metrics import LOSS, MAX_METRICS, Curve, encode_value
+from frogzmq.fabric.wire.metrics import LOSS, MAX_METRICS, Curve, TeamSummary, encode_value
 from frogzmq.fabric.wire.reports import printable
 
 if TYPE_CHECKING:
     from frogzmq.fabric.client.job_metrics import MetricsFile
+    from frogzmq.fabric.wire.launch import JobMetrics
 
 # minimum time between two progress reports to the peer, and between two requests for a snapshot of its status
 REPORT_INTERVAL_S = 1.0
+UNSENT_POINTS = 32  # that one report adds to a metric's curve, unless it sends the whole curve
 RATE_WINDOW_SAMPLES = 6  # rates are averaged over this many progress reports
 SNAPSHOT_WAIT_S = 0.02  # a snapshot that takes longer is picked up by a later call
 MAX_TOTAL_STEPS = (1 << 63) - 1  # the most that a report can hold; a longer run counts as endless
@@ -51,14 +53,14 @@ class _Metric:
 
     step: int = 0
     value: float = 0.0
-    unsent: Curve = field(default_factory=lambda: Curve(limits.PROGRESS_POINTS))
+    unsent: Curve = field(default_factory=lambda: Curve(UNSENT_POINTS))
     sent_at: float = -math.inf  # when a report last carried a new value
 
     def take_update(self, name: str, now: float) -> MetricUpdate:
         """Return this metric's entry in a report, and mark its history as sent."""
         points = self.unsent.points
         if points:
-            self.unsent = Curve(limits.PROGRESS_POINTS)
+            self.unsent = Curve(UNSENT_POINTS)
             self.sent_at = now
         name = printable(name)[: limits.METRIC_NAME_CHARS]
         return MetricUpdate(name=name, step=self.step, value=encode_value(self.value), points=points)
@@ -79,6 +81,7 @@ class TrainingProgress:
         self.waited_s = 0.0
         self._lock = forks.lock()  # guards the metrics, and keeps the reports in order
         self._report_client: PeerSession | None = None  # the connection of the latest step
+        self._has_curves: PeerSession | None = None  # the connection that has got the whole curves
         self._peer_stats = dict.fromkeys(PEER_STAT_NAMES, 0.0)
         self._pending_request: tuple[PeerSession, PendingReply] | None = None
         self._next_request_at = 0.0
@@ -88,20 +91,30 @@ class TrainingProgress:
 
     @cached_property
     def _file(self) -> MetricsFile | None:
-        """Where a worker reads the progress, if it has started this process. Use it under the lock."""
+        """Where the progress is stored, if a launcher or a team keeps a record. Use it under the lock."""
         directory = environment().get(WORKER_JOB_VARIABLE)
-        if not directory:
-            return None
+        if not directory and LAUNCH_VARIABLE in environment():
+            from frogzmq.fabric.client.launches import LaunchInfo
+
+            directory = (LaunchInfo.inherited() or LaunchInfo()).record
+        return self._open_file(Path(directory)) if directory else None
+
+    def _open_file(self, directory: Path) -> MetricsFile:
         from frogzmq.fabric.client.job_metrics import MetricsFile
 
-        file = MetricsFile(Path(directory))
+        atexit.unregister(self._save)
+        atexit.register(self._save)
+        return MetricsFile(directory)
 
-        @atexit.register
-        def save() -> None:
-            with self._lock:
-                file.save()
+    def _save(self) -> None:
+        with self._lock:
+            if self._file:
+                self._file.save()
 
-        return file
+    def store_in(self, directory: Path) -> None:
+        """Store the progress in a record of this process's own."""
+        with self._lock:
+            self._file = self._open_file(directory)
 
     def _reset(self, job: str | None) -> None:
         self._job = job
@@ -118,6 +131,8 @@ class TrainingProgress:
         self._metrics: dict[str, _Metric] = {}
         self._checkpoint_error = ""
         self._advice = ""
+        self._team: TeamSummary | None = None
+        self._team_started_at = math.inf  # if that was before this member's first step
 
     def start_run(self, job: str) -> None:
         """Start a training run. This discards the steps, metrics and checkpoint error of the previous one."""
@@ -249,6 +264,32 @@ class TrainingProgress:
                 self._file.record_best(step, values, metric, greater_is_better)
                 self._file.save()
 
+    @property
+    def step(self) -> int:
+        return self._steps
+
+    def record_team(self, team: TeamSummary) -> None:
+        """Record this member's team. The departures that are known in the same run are kept."""
+        with self._lock:
+            is_same_run = self._team is not None and self._team.run_id == team.run_id
+            self._team = team.with_departures(self._team.departures if self._team and is_same_run else [])
+            self._send(self._report_client)
+
+    def history(self) -> JobMetrics | None:
+        """Return the metrics of the whole run, if they are stored."""
+        with self._lock:
+            return self._file.snapshot() if self._file else None
+
+    def record_history(self, earlier: JobMetrics) -> None:
+        """Add a teammate's ``history``, which has the steps from before this member joined."""
+        with self._lock:
+            if self._file and self._team and earlier.team and earlier.team.run_id == self._team.run_id:
+                self._file.prepend(earlier)
+                self._team = self._team.with_departures(earlier.team.departures)
+                self._team_started_at = time.monotonic() - earlier.team.elapsed_s
+                self._has_curves = None
+                self._send(self._report_client)
+
     def flush(self) -> None:
         """Report the current values to the peer now, over the connection of the latest step."""
         with self._lock:
@@ -269,11 +310,20 @@ class TrainingProgress:
 
     def _send(self, client: PeerSession | None) -> None:
         """Send a report if ``client`` is still connected. The caller holds the lock."""
+        now = time.monotonic()
+        rates = self._rates(now)
+        if self._team:
+            rates["elapsed_s"] = max(rates["elapsed_s"], now - self._team_started_at)
+            self._team = self._team.model_copy(update={"elapsed_s": rates["elapsed_s"]})
         if self._file:
+            if self._team:
+                self._file.record_team(self._team)
             self._file.save()
         if client is None or client.departed or client.connection.lost is not None:
             return
-        now = time.monotonic()
+        if client is self._report_client and client is not self._has_curves:
+            self._has_curves = client
+            self._resend_curves()
         self._serial += 1
         report = ProgressReport(
             steps=self._steps,
@@ -284,9 +334,23 @@ class TrainingProgress:
             metrics=[metric.take_update(name, now) for name, metric in self._metrics.items()],
             checkpoint_error=self._checkpoint_error,
             advice=printable(limits.clip(self._advice)),
-            **self._rates(now),
+            team=self._team,
+            **rates,
         )
         client.say(report)
+
+    def _resend_curves(self) -> None:
+        """Put a team's whole curves into the next report, for a new peer or after ``record_history``."""
+        if not (self._file and self._team):
+            return
+        stored = self._file.snapshot()
+        for name, points in stored.curves.items():
+            is_tracked = name in self._metrics or len(self._metrics) < MAX_METRICS
+            if points and points[-1][0] <= self._steps and is_tracked:
+                metric = self._metrics.setdefault(name, _Metric(points[-1][0], float(stored.latest[name])))
+                metric.unsent = Curve(limits.CURVE_POINTS)
+                for point in points:
+                    metric.unsent.add_point(point)
 
     def _rates(self, now: float) -> dict[str, float]:
         if not self._samples:

@@ -12,10 +12,10 @@ from frogzmq.fabric.client.progress import MAX_TOTAL_STEPS, progress
 
 
 def log(values: Mapping[str, Any] | None = None, /, *, step: int | None = None, **metrics: Any) -> None:
-    """Report numbers, by which `frogzmq jobs` and the web page compare the runs on workers.
+    """Report numbers, which `frogzmq jobs` and the dashboard show and compare.
 
-    This needs no team, peer or PyTorch, and it writes nothing unless a worker has started the script. It is
-    cheap enough to call in every step. The last values are kept even if the process is killed.
+    This needs no team, peer or PyTorch, and it writes nothing unless `frogzmq run` has started the script or
+    it has a `Team`. It is cheap enough for every step. The last values survive even a kill.
 
     Values are not averaged. If the job has several ranks, only those of rank 0 count. In a `Team`, any member
     can report, and `loss` is ignored because the team reports its own.
@@ -35,12 +35,18 @@ def log(values: Mapping[str, Any] | None = None, /, *, step: int | None = None, 
             frogzmq.log(loss=train(model), accuracy=evaluate(model), step=epoch)
         ```
     """
-    if values is not None:
-        if not isinstance(values, Mapping):
-            raise ConfigError("frogzmq.log(): Give each value a name, as in frogzmq.log(accuracy=0.9).")
-        metrics = {**values, **metrics}
+    metrics = named_values(values, metrics, "frogzmq.log")
     numbers = {str(name): _as_number(name, value) for name, value in metrics.items()}
     progress.record_logged(None if step is None else _as_step(step), numbers)
+
+
+def named_values(values: object, keywords: dict[str, Any], function: str) -> dict[str, Any]:
+    """Combine the positional argument of a logging ``function`` with its keyword arguments."""
+    if values is None:
+        return keywords
+    if not isinstance(values, Mapping):
+        raise ConfigError(f"{function}(): Give each value a name, as in {function}(accuracy=0.9).")
+    return {**values, **keywords}
 
 
 def _as_number(name: str, value: Any) -> float:

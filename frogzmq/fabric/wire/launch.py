@@ -18,7 +18,7 @@ from frogzmq.base.compat import StrEnum
 from frogzmq.base.types import PeerId
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.base import U63, HexDigest, HexId, MaybeDigest, Name, Text, WireModel
-from frogzmq.fabric.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
+from frogzmq.fabric.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue, TeamSummary
 from frogzmq.fabric.wire.outputs import SyncPoint
 from frogzmq.fabric.wire.runs import Recipe, RunChoice, TrainingReport
 
@@ -295,6 +295,7 @@ class JobStatus(WireModel):
     is_superseded: bool = False  #: Whether the launcher has the results of another attempt.
     advice: Text = ""  #: Why free workers cannot take a waiting job, and how to change that.
     training: TrainingReport | None = None  #: None unless one of its processes there has joined a team.
+    run_id: Name = ""  #: As in the ``TeamSummary`` of its ``JobMetrics``.
 
     @property
     def job_id(self) -> str:
@@ -311,11 +312,12 @@ class JobStatus(WireModel):
 
 
 class JobMetrics(WireModel):
-    """What a job's processes on one worker have reported about their training."""
+    """What a job's processes on one machine have reported about their training."""
 
     step: U63 | None = None  #: None if they have reported nothing.
     latest: LatestMetrics = Field(default={})
     best: BestModel | None = None
+    team: TeamSummary | None = None
     curves: Annotated[
         dict[MetricName, Annotated[list[CurvePoint], Field(max_length=limits.CURVE_POINTS)]],
         Field(max_length=MAX_METRICS),

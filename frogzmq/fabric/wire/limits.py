@@ -123,7 +123,7 @@ sides of a network partition diverged.
 TEAM_OFFER_BYTES = 64 << 20  #: Total size of the manifests in one reply from a donor.
 TEAM_METRICS = 32  #: Metrics of a job that are monitored in addition to its loss.
 METRIC_NAME_CHARS = 64  #: Length of a monitored metric's name.
-PROGRESS_POINTS = 32  #: New points of one metric's history in a ``ProgressReport``.
+SUMMARY_ENTRIES = 32  #: Machines, and departures of members, in a ``TeamSummary``.
 CURVE_POINTS = 256  #: Points in the downsampled history of one metric.
 MONITORED_MACHINES = 64  #: Other machines that a peer polls for reports while it is being monitored.
 MACHINE_UPDATE_BYTES = 128 << 10  #: Compressed size of one machine's report and events.

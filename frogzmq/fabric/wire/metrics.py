@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Annotated, Literal, TypeAlias
 
 from pydantic import Field
 
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.messages.base import U63
+from frogzmq.fabric.wire.messages.base import U63, Name, Seconds, WireModel
 
 LOSS = "loss"  # the name of the one metric that every team reports
 EVALUATION_LOSSES = ("eval_loss", "eval/loss", "val_loss")  # the usual names of a loss on held-out data
@@ -21,6 +22,43 @@ CurvePoint: TypeAlias = tuple[U63, float, U63]
 """``(last step, mean, count)`` of the finite values in a range of steps. The count may be 0."""
 
 
+class Departure(WireModel):
+    """A member that was gone before the end of its team's run."""
+
+    member: Name
+    step: U63
+    was_lost: bool  #: False if it left by itself, as after Ctrl-C or an exception.
+
+
+class TeamSummary(WireModel):
+    """What a member knows about its team's run, apart from the metrics."""
+
+    job: Name
+    run_id: Name  #: As in a ``Position``. A resume keeps it.
+    machines: Annotated[list[Name], Field(max_length=limits.SUMMARY_ENTRIES)] = Field(default=[])
+    elapsed_s: Seconds = 0.0  #: Since the team's first step, also if this member joined later.
+    departures: Annotated[list[Departure], Field(max_length=limits.SUMMARY_ENTRIES)] = Field(default=[])
+
+    def with_departures(self, departures: Sequence[Departure]) -> TeamSummary:
+        return self.model_copy(update={"departures": merge_departures([*self.departures, *departures])})
+
+
+def merge_departures(departures: Sequence[Departure]) -> list[Departure]:
+    """Return the latest departures in order. Several members report each one, at slightly different steps."""
+    first: dict[str, Departure] = {}
+    for departure in sorted(departures, key=lambda departure: departure.step):
+        first.setdefault(departure.member, departure)
+    return list(first.values())[-limits.SUMMARY_ENTRIES :]
+
+
+def join_curves(earlier: Sequence[CurvePoint], later: Sequence[CurvePoint]) -> list[CurvePoint]:
+    """Continue a curve with a later one, which replaces the steps that were trained again."""
+    if not later:
+        return list(earlier)
+    last_step, _, count = later[0]
+    return [*(point for point in earlier if point[0] <= last_step - max(count, 1)), *later]
+
+
 def encode_value(value: float) -> MetricValue:
     """Return the JSON form of a metric's value."""
     if math.isfinite(value):
@@ -28,6 +66,12 @@ def encode_value(value: float) -> MetricValue:
     if math.isnan(value):
         return "NaN"
     return "Infinity" if value > 0 else "-Infinity"
+
+
+def round_metric(value: float) -> float:
+    """Round to five significant digits, which is enough for a chart and halves the size of a message."""
+    rounded = float(f"{value:.5g}")
+    return rounded if math.isfinite(rounded) else value
 
 
 class Curve:

@@ -1,10 +1,11 @@
 """The status reports that a machine sends to another machine that is monitoring it.
 
-Every string in these models is sanitized, so it is safe to print to a terminal.
+Every string in these models is safe to print to a terminal, and has no message of a script's exception.
 """
 
 from __future__ import annotations
 
+import re
 import zlib
 from typing import Annotated
 
@@ -13,7 +14,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from frogzmq.errors import WireError
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.base import U63, Rank
-from frogzmq.fabric.wire.metrics import MAX_METRICS, MetricValue
+from frogzmq.fabric.wire.metrics import MAX_METRICS, MetricValue, TeamSummary
 
 
 def printable(text: str) -> str:
@@ -21,7 +22,17 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
 
 
-PrintableText = Annotated[str, AfterValidator(lambda text: printable(limits.clip(text, limits.EVENT_CHARS)))]
+def quote_private(message: str) -> str:
+    """Mark an exception's message, which a job's own processes may see, but no report, event or gossip."""
+    return "“" + message.replace("“", '"').replace("”", '"') + "”"
+
+
+def public_text(text: str) -> str:
+    """Return printable text without what ``quote_private`` has marked, even if its end was cut off."""
+    return printable(limits.clip(re.sub(r"(: )?“[^”]*”?", "", text), limits.EVENT_CHARS))
+
+
+PrintableText = Annotated[str, AfterValidator(public_text)]
 NonNegativeFloat = Annotated[
     float, Field(ge=-1e19, le=1e19), AfterValidator(lambda value: max(round(value, 5), 0.0))
 ]
@@ -111,6 +122,7 @@ class ProcessReport(ReportModel):
     metrics: Annotated[list[MetricReport], Field(max_length=MAX_METRICS)] = []
     checkpoint_error: PrintableText = ""
     advice: PrintableText = ""
+    team: TeamSummary | None = None  #: Its strings are not sanitized.
 
 
 class RankReport(ReportModel):

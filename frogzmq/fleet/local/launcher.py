@@ -31,6 +31,7 @@ from frogzmq.fabric.client import recipes
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.jobs import qualify_job_name, validate_job_name
 from frogzmq.fabric.client.launches import LaunchInfo
+from frogzmq.fabric.client.run_records import OpenRecord
 from frogzmq.fabric.client.script import (
     command_digest,
     configuration_digests,
@@ -40,17 +41,19 @@ from frogzmq.fabric.client.script import (
 from frogzmq.fabric.config import DEFAULT_THREADS_VARIABLE, WORKER_JOB_VARIABLE, environment, store_variable
 from frogzmq.fabric.core.connections.contact import host_of
 from frogzmq.fabric.core.jobs.kv_store import owner_of
+from frogzmq.fabric.wire.launch import JobState, exit_text
 from frogzmq.fabric.wire.limits import VALUE_BYTES
 from frogzmq.fabric.wire.messages.jobs import JobFormed, JobJoin, ParticipantGone
 from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOp
 from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fleet.commands import EXIT_INTERRUPTED
+from frogzmq.fleet.commands import EXIT_ERROR, EXIT_INTERRUPTED
 from frogzmq.fleet.local.members import MemberLauncher
 from frogzmq.fleet.local.output import print_status
 from frogzmq.fleet.local.processes import (
     POLL_INTERVAL_S,
     STOP_GRACE_S,
     TERMINATING_SIGNALS,
+    Ending,
     RankProcess,
     RankProcesses,
     Shutdown,
@@ -110,6 +113,11 @@ class LaunchSpec:
     sweep_line: int = 0
 
     @property
+    def typed_command(self) -> Sequence[str]:
+        """The script or the module, and its arguments."""
+        return self.command[2:] if self.command[1] == "-m" else self.command[1:]
+
+    @property
     def has_other_workers(self) -> bool:
         return self.for_worker and (self.max_nodes or self.nnodes) > 1
 
@@ -119,6 +127,9 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
     command = resolve_command(spec.command)
     spec = replace(spec, hooks=_complete_hooks(spec))
     info = describe_launch(spec)
+    record = None if spec.for_worker else _open_record(spec, runtime)
+    if record is not None:
+        info = info.model_copy(update={"record": os.fspath(record.directory)})
     if info.seed is not None:
         print_status(f"The seed is {info.seed}, unless the program sets its own. --seed changes it.")
     with ExitStack() as stack:
@@ -132,11 +143,33 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
                 TemporaryDirectory(prefix="frogzmq-run-", ignore_cleanup_errors=True)
             )
         trainings = Trainings(info, Path(journals))
-        exit_code = _run(replace(spec, command=command), trainings, runtime)
-        return trainings.conclude(exit_code, for_worker=spec.for_worker)
+        try:
+            ending = _run(replace(spec, command=command), trainings, runtime)
+        except FrogError as error:
+            _record_ending(record, Ending(EXIT_ERROR, str(error)))
+            raise
+        exit_code = trainings.conclude(ending.exit_code, for_worker=spec.for_worker)
+        _record_ending(record, ending._replace(exit_code=exit_code))
+        return exit_code
 
 
-def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> int:
+def _open_record(spec: LaunchSpec, runtime: Path | None) -> OpenRecord:
+    name = spec.chosen_name or Path(spec.typed_command[0]).name
+    return OpenRecord(runtime, name, qualify_job_name(spec.job), spec.typed_command)
+
+
+def _record_ending(record: OpenRecord | None, ending: Ending) -> None:
+    if record is None:
+        return
+    if ending.exit_code == 0:
+        record.end(JobState.FINISHED)
+    elif ending.exit_code == EXIT_INTERRUPTED:
+        record.end(JobState.STOPPED, "It was interrupted, or stopped with `frogzmq stop`.")
+    else:
+        record.end(JobState.FAILED, ending.detail or exit_text(ending.exit_code), ending.error)
+
+
+def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> Ending:
     if spec.max_nodes is None:
         return Launcher(spec, trainings, runtime).run()
     env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
@@ -154,7 +187,7 @@ def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> int:
 
 def describe_launch(spec: LaunchSpec) -> LaunchInfo:
     """Return what the processes need to know to choose between a new run and a resume."""
-    words = spec.command[2:] if spec.command[1] == "-m" else spec.command[1:]
+    words = spec.typed_command
     hooks = Hooks.decode(spec.hooks) if spec.hooks else None
     return LaunchInfo(
         id=spec.launch_id or secrets.token_hex(16),
@@ -234,11 +267,12 @@ class Launcher:
         self._poll_stop: Callable[[], bytes | None]
         self._cause = ""  # why the job failed; empty if it has not
         self._exit_code = 0
+        self._blamed: RankProcess | None = None  # the local rank that has failed first
         self._outcome_deadline = math.inf
 
     # ---------------------------------------------------------------------- lifecycle
-    def run(self) -> int:
-        """Run the job and return the exit code for the command."""
+    def run(self) -> Ending:
+        """Run the job until its ranks have ended on all machines."""
         started_at = time.monotonic()
         with handle_signals(self._on_signal):
             try:
@@ -256,7 +290,8 @@ class Launcher:
                 is_clean, reason = not self._cause, self._cause or "done"
                 self.client.jobs.leave(is_clean, reason)
                 self.client.close(is_clean, reason)
-        return self._exit_code
+        error = self._blamed.explain_failure() if self._blamed else ""
+        return Ending(self._exit_code, self._cause and f"The job failed, because {self._cause}.", error)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         is_terminating = signum in TERMINATING_SIGNALS
@@ -400,6 +435,7 @@ class Launcher:
             if departed is None:
                 context = f", because {departure.text}"
             blamed = departed or blamed
+        self._blamed = blamed
         self._exit_code = signals.exit_status(blamed.process.returncode)
         self._fail(f"rank {blamed.rank} on {self._machine_name} {blamed.describe_as_predicate()}{context}")
         return True

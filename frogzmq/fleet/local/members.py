@@ -59,8 +59,8 @@ class MemberLauncher:
         self._queried_at = time.monotonic()
         self._silent_since = math.inf
 
-    def run(self) -> int:
-        """Run the members until all have ended, and return the exit code."""
+    def run(self) -> processes.Ending:
+        """Run the members until all have ended."""
         ranks = self._ranks
         shutdown = processes.Shutdown(ranks, self._find_members)
         received: deque[int] = deque()
@@ -81,10 +81,15 @@ class MemberLauncher:
                 shutdown.escalate()
             ranks.drain(1.0)
         has_announced_crashes = self._max_restarts and not shutdown.was_signaled
-        for exited in sorted(ranks.all, key=lambda rank_process: rank_process.exited_at):
+        by_exit = sorted(ranks.all, key=lambda rank_process: rank_process.exited_at)
+        for exited in by_exit:
             if not self._for_worker or (exited.process.returncode and not has_announced_crashes):
                 print_status(f"{self._name(exited)}: {exited.describe()}.")
-        return EXIT_INTERRUPTED if shutdown.was_signaled else signals.exit_status(self._exit_code())
+        if shutdown.was_signaled:
+            return processes.Ending(EXIT_INTERRUPTED)
+        code = self._exit_code()
+        failed = next((exited for exited in by_exit if code and exited.process.returncode == code), None)
+        return processes.Ending(signals.exit_status(code), error=failed.explain_failure() if failed else "")
 
     def _exit_code(self) -> int:
         """Return the first failure, except that the process which has led a worker's team decides its job."""

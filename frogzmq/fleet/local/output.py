@@ -30,6 +30,8 @@ LOG_INTERVAL_S = 30.0  # between the lines that a log gets for a progress bar
 MIN_BAR_INTERVAL_S = 0.5
 MAX_BAR_INTERVAL_S = 10.0  # once the job has run for hours
 BAR_INTERVAL_PER_AGE = 0.001
+TAIL_ROWS = 500  # of each rank, in which the cause of its failure is searched
+TAIL_CHARS = 2000  # of one such row
 # The space keeps tmux from copying the screen to its history if the cursor is in the first row.
 _ERASE_BELOW = "\r \x1b[J\r"
 _WRAP_OFF = "\x1b[?7l"
@@ -186,6 +188,7 @@ class RankFiles(NamedTuple):
     stdout: int
     stderr: int
     env: dict[str, str]
+    tail: deque[str]  # receives the last lines that it writes
 
 
 @dataclass(eq=False, slots=True)
@@ -195,7 +198,12 @@ class _Stream:
     fd: int
     screen: RankScreen
     display: Log | Terminal
+    tail: deque[str]  # the last lines of all the rank's streams
     size: tuple[int, int] = (0, 0)  # the lines and columns of a pseudo-terminal
+
+    def add(self, rows: Sequence[Row]) -> None:
+        self.tail.extend(f"{row.prefix}{row.text[:TAIL_CHARS]}" for row in rows)
+        self.display.add(rows)
 
     def follow_terminal_size(self) -> None:
         if isinstance(self.display, Terminal):
@@ -231,18 +239,19 @@ class RankOutput:
         """Create the streams of a rank. Start the rank inside the ``with`` block."""
         with ExitStack() as stack:
             fds = {}
+            tail = deque[str](maxlen=TAIL_ROWS)
             for display in dict.fromkeys((self._stdout, self._stderr)):
-                fds[display] = self._open_stream(prefix, display)
+                fds[display] = self._open_stream(prefix, display, tail)
                 stack.callback(os.close, fds[display])
             rank_env = dict(env)
             if any(map(os.isatty, fds.values())) and env.get("COLUMNS", "").isdecimal():
                 rank_env["COLUMNS"] = str(max(1, int(env["COLUMNS"]) - len(prefix)))  # rich prefers it
-            yield RankFiles(fds[self._stdout], fds[self._stderr], rank_env)
+            yield RankFiles(fds[self._stdout], fds[self._stderr], rank_env, tail)
 
-    def _open_stream(self, prefix: str, display: Log | Terminal) -> int:
+    def _open_stream(self, prefix: str, display: Log | Terminal, tail: deque[str]) -> int:
         """Create a stream, and return the rank's end of it."""
         ours, theirs = terminal.open_pseudo_terminal() if isinstance(display, Terminal) else os.pipe()
-        stream = _Stream(ours, RankScreen(prefix), display)
+        stream = _Stream(ours, RankScreen(prefix), display, tail)
         stream.follow_terminal_size()
         self._streams[ours] = stream
         self._reader.add(ours)
@@ -254,7 +263,7 @@ class RankOutput:
             self._receive(self._streams[fd], data)
         for stream in self._streams.values():
             stream.follow_terminal_size()
-            stream.display.add(stream.screen.take_finished(time.monotonic()))
+            stream.add(stream.screen.take_finished(time.monotonic()))
         self._show_live_rows()
 
     def close(self) -> None:
@@ -278,15 +287,15 @@ class RankOutput:
             # A bar that has ended on the rank's other stream comes first.
             for other in self._streams.values():
                 if other is not stream and other.screen.prefix == stream.screen.prefix:
-                    other.display.add(other.screen.take_finished(now, hold_s=0.0))
-            stream.display.add(rows)
+                    other.add(other.screen.take_finished(now, hold_s=0.0))
+            stream.add(rows)
 
     def _close_stream(self, stream: _Stream) -> None:
         del self._streams[stream.fd]
         self._reader.remove(stream.fd)
         now = time.monotonic()
         stream.screen.close(now)
-        stream.display.add(stream.screen.take_finished(now, hold_s=0.0))
+        stream.add(stream.screen.take_finished(now, hold_s=0.0))
 
     def _show_live_rows(self) -> None:
         if self._bar_log is not None:

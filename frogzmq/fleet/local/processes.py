@@ -10,10 +10,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from types import FrameType
+from typing import NamedTuple
 
 from frogzmq.base.platform import children, processes, signals
 from frogzmq.base.text import format_ranks
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
+from frogzmq.fleet.local import failure_cause
 from frogzmq.fleet.local.output import RankFiles, RankOutput, print_status
 
 POLL_INTERVAL_S = 0.1
@@ -30,6 +32,7 @@ class RankProcess:
         self.rank = rank
         self.group = children.start_group(command, files.env, stdout=files.stdout, stderr=files.stderr)
         self.process = self.group.process
+        self._tail = files.tail
         self.stopped_by_launcher = False
         self.exited_at = math.inf
         self.child_members: set[int] = set()
@@ -90,9 +93,23 @@ class RankProcess:
             return f"{text} (stopped by the launcher)"
         return f"{text} (the machine probably ran out of memory)" if code == -signals.KILL else text
 
+    def explain_failure(self) -> str:
+        """Return the exception or the signal that has ended the process, once its output has been read."""
+        ending = signals.describe_exit(self.process.returncode).removeprefix("killed by ")
+        lines = map(failure_cause.plain_line, self._tail)
+        return failure_cause.explain_exit(lines, self.rank, ending.removeprefix("exited with code "))
+
     def describe_as_predicate(self) -> str:
         """Describe a failure so that it can follow the process's name, as in ``was killed by SIGTERM``."""
         return f"was {self.describe()}" if (self.process.returncode or 0) < 0 else self.describe()
+
+
+class Ending(NamedTuple):
+    """How a launcher's processes have ended."""
+
+    exit_code: int
+    detail: str = ""  # which one has failed
+    error: str = ""  # its exception or signal
 
 
 class RankProcesses:

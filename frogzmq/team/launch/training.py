@@ -16,6 +16,7 @@ from frogzmq.fabric.wire.team import Position
 from frogzmq.team.launch.exits import is_interactive, watch_exit_code
 from frogzmq.team.launch.names import TeamName, ray_context
 from frogzmq.team.launch.process import ScriptProcess
+from frogzmq.team.launch.record import MemberRecord
 from frogzmq.team.launch.slurm import slurm_command_id, slurm_launch_id
 
 logger = logging.getLogger(__name__)
@@ -66,7 +67,11 @@ def begin_training(process: ScriptProcess, name: TeamName) -> LaunchInfo:
 
 
 class Training:
-    """Reports how a member's loop ends. ``checkpoint`` is its directory, if there is one."""
+    """Reports how a member's loop ends. ``checkpoint`` is its directory, if there is one.
+
+    Attributes:
+        record: Also gets that report, if no launcher keeps a record of the run.
+    """
 
     def __init__(self, process: ScriptProcess, launch: LaunchInfo, checkpoint: Path | None) -> None:
         self._process = process
@@ -75,6 +80,7 @@ class Training:
         self._leader: PeerId | None = None
         self._is_leader = False
         self._state = LoopState.RUNNING
+        self.record: MemberRecord | None = None
 
     def end(self, position: Position, leader: PeerId, *, is_leader: bool, is_paused: bool) -> None:
         """Report that the team has taken its last step, at once, because the last checkpoint can be slow."""
@@ -93,6 +99,8 @@ class Training:
         if self._state is LoopState.RUNNING:
             self._state = LoopState.LEFT
         self.report(position, is_unsaved=is_unsaved)
+        if self.record is not None:
+            self.record.end_loop(self._state)
 
     def report(self, position: Position, *, is_unsaved: bool = False, refusal: Refusal | None = None) -> None:
         if not self._launch.journal:

@@ -9,7 +9,7 @@ from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
 __all__ = ["PROTOCOL", "GroupOptions", "Identity", "JoinGroup", "Member"]
 
 # A copy of the fabric's. Workers of every release read this line to notice that their checkout has changed.
-PROTOCOL = 35
+PROTOCOL = 36
 
 # Pickles of earlier releases refer to these classes and their enums by these module names.
 sys.modules[f"{__name__}.base"] = sys.modules[Identity.__module__]

@@ -74,7 +74,30 @@ def test_the_largest_file_can_be_read(tmp_path):
     file.save()
     stored = read_metrics(tmp_path)
     assert stored.latest == dict.fromkeys(["loss", *(name[:64] for name in names[:32])], value)
-    assert set(map(len, stored.curves.values())) == {limits.CURVE_POINTS, job_metrics.OTHER_CURVE_POINTS}
+    assert len(stored.curves.pop("loss")) == limits.CURVE_POINTS
+    assert job_metrics.SHARED_POINTS // 4 < sum(map(len, stored.curves.values())) <= job_metrics.SHARED_POINTS
+
+
+def test_a_few_metrics_each_get_as_many_points_as_the_loss(tmp_path):
+    file = MetricsFile(tmp_path)
+    for step in range(limits.CURVE_POINTS):
+        file.record_metrics(step, {"loss": 1.0, "accuracy": 0.5, "learning_rate": 0.1})
+    assert set(map(len, file.snapshot().curves.values())) == {limits.CURVE_POINTS}
+
+
+def test_earlier_steps_survive_a_process_that_lacks_them(tmp_path):
+    teammate, joined, other = (
+        MetricsFile(tmp_path / "elsewhere"),
+        MetricsFile(tmp_path),
+        MetricsFile(tmp_path),
+    )
+    train(teammate, [1, 2, 3])
+    train(joined, [3])
+    joined.prepend(teammate.snapshot())
+    joined.save()
+    train(other, [4])
+    train(joined, [4, 5])
+    assert summary(tmp_path)[2] == [1, 2, 3, 4, 5]
 
 
 def test_a_damaged_file_is_replaced_and_a_failed_write_is_repeated(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 import torch
 from support.devices import device
 
-from frogzmq.fleet.remote.worker.failure_cause import find_cause
+from frogzmq.fleet.local.failure_cause import find_cause
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.timeout(600)]
 

@@ -222,6 +222,9 @@ class MemorySession(TeamSession):
             rank.leave(False, reason, Killed() if self._is_killed else PeerUnreachable(reason))
 
     # ---------------------------------------------------------------------------------------- reports
+    def open_record(self, launch: Any, name: Any) -> None:
+        return None
+
     def record_step(self, step: int, fraction_done: float = 0.0, **details: object) -> None:
         progress.record_step(None, self.job, step, fraction_done, **details)
 

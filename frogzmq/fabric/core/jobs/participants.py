@@ -15,6 +15,7 @@ from frogzmq.fabric.core.jobs.directory import ACTIVE_STATES, JobDirectory, is_a
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.jobs import JobJoin, JobRecordMessage, Participant, ParticipantState
+from frogzmq.fabric.wire.reports import public_text
 
 
 @dataclass(slots=True)
@@ -77,7 +78,7 @@ class LocalParticipant:
     def to_departed_record(self, clean: bool, reason: str, now: float) -> Participant:
         """Return the entry to publish after this participant has left or failed."""
         state = ParticipantState.LEFT if clean else ParticipantState.FAILED
-        text = limits.clip(reason.partition("\n")[0], limits.PARTICIPANT_CHARS)
+        text = limits.clip(public_text(reason.partition("\n")[0]), limits.PARTICIPANT_CHARS)
         update = {"state": state, "round": self.round or self.promised_round, "text": text}
         return self.to_record(now).model_copy(update=update)
 

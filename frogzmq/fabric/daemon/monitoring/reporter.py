@@ -23,6 +23,7 @@ from frogzmq.fabric.daemon.ranks.server import RankServer
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.monitoring import ReportReply, ReportRequest
+from frogzmq.fabric.wire.metrics import round_metric
 from frogzmq.fabric.wire.reports import CurveReport, MachineReport, MachineUpdate, printable
 
 MAX_GROUPS = 16
@@ -136,7 +137,7 @@ class Reporter:
             CurveReport(
                 job=job,
                 name=name,
-                points=[(step, _round(mean) if count else None) for step, mean, count in points],
+                points=[(step, round_metric(mean) if count else None) for step, mean, count in points],
             )
             for (job, name), points in longest.items()
         ]
@@ -195,12 +196,6 @@ class Reporter:
             if process is not None and is_stopped(conn.pid):
                 process["state"] = "stopped"
         return processes
-
-
-def _round(value: float) -> float:
-    """Round to five significant digits, which is enough for a chart and halves the size of a message."""
-    rounded = float(f"{value:.5g}")
-    return rounded if math.isfinite(rounded) else value
 
 
 def _progress_fields(run: RunProgress, now: float) -> Row:

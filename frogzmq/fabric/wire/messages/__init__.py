@@ -5,4 +5,4 @@ travel between a process and its own peer (``wire.local``). Field names are part
 message has a *kind* number. Kinds are append-only; 34, 35, 42, 49 and 73 to 76 are retired between peers.
 """
 
-PROTOCOL = 35  #: Version of all messages between processes. Both ends of a connection must use the same one.
+PROTOCOL = 36  #: Version of all messages between processes. Both ends of a connection must use the same one.

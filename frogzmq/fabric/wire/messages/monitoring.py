@@ -17,7 +17,7 @@ from frogzmq.fabric.wire.messages.base import (
     Text,
     WireModel,
 )
-from frogzmq.fabric.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue
+from frogzmq.fabric.wire.metrics import MAX_METRICS, CurvePoint, MetricName, MetricValue, TeamSummary
 
 
 class ReportRequest(Control, kind=45):
@@ -54,7 +54,7 @@ class MetricUpdate(WireModel):
     name: MetricName
     step: U63  #: The step at which ``value`` was recorded.
     value: MetricValue  #: A value that is not finite is sent as a string.
-    points: Annotated[list[CurvePoint], Field(max_length=limits.PROGRESS_POINTS)]
+    points: Annotated[list[CurvePoint], Field(max_length=limits.CURVE_POINTS)]
     """``(last step, mean, count)`` of the finite values in each range of steps."""
 
 
@@ -74,6 +74,7 @@ class ProgressReport(RankJson):
     """Every metric of the run, including ``loss``."""
     checkpoint_error: Text = ""  #: Why the latest checkpoint could not be written; empty if it was.
     advice: Text = ""  #: How to make the steps faster, such as by hiding waits for weights; usually empty.
+    team: TeamSummary | None = None
 
 
 class WriteEvent(RankJson):

@@ -12,7 +12,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ValidationError
 
-from frogzmq.base.files import locked_directory, write_atomic
+from frogzmq.base.files import file_version, locked_directory, write_atomic
 from frogzmq.base.platform import files
 from frogzmq.errors import DeadlineExceeded, FrogError
 from frogzmq.fabric.client.job_metrics import FILE_NAME, read_metrics
@@ -75,6 +75,10 @@ class Launch(BaseModel):
         return max((run.info.created_at for run in self.runs.values()), default=0.0)
 
 
+def runs_in(launches: Sequence[Launch]) -> list[Run]:
+    return [run.as_run() for launch in launches for run in launch.runs.values()]
+
+
 class History:
     """Reads and writes the launches. One whose file is damaged or has another format counts as missing."""
 
@@ -89,8 +93,12 @@ class History:
                 found.append(Launch.model_validate_json(path.read_bytes()))
         return sorted(found, key=lambda launch: -launch.created_at)
 
+    def version(self) -> set[object]:
+        """Return a value that changes whenever any launch does."""
+        return {file_version(path) for path in self.directory.glob("*/runs.json")}
+
     def runs(self, only: str | None = None) -> list[Run]:
-        return [run.as_run() for launch in self.launches(only) for run in launch.runs.values()]
+        return runs_in(self.launches(only))
 
     @contextmanager
     def edit(self, launch_id: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[Launch]:

@@ -70,9 +70,15 @@ class Sweep:
         return any(job.is_active for job in self.jobs)
 
     def __str__(self) -> str:
-        counts = Counter(job.label for job in self.lines.values())
-        states = ", ".join(f"{count:,} {label}" for label, count in sorted(counts.items()))
-        return f"Sweep {self.full_name}: {states}."
+        return summarize_sweep(self.full_name, (job.label for job in self.lines.values()))
+
+
+def count_states(labels: Iterable[str]) -> str:
+    return ", ".join(f"{count:,} {label}" for label, count in sorted(Counter(labels).items()))
+
+
+def summarize_sweep(full_name: str, labels: Iterable[str]) -> str:
+    return f"Sweep {full_name}: {count_states(labels)}."
 
 
 def list_jobs(answers: Mapping[Machine, WorkerStatus | Absence], history: Iterable[Run] = ()) -> list[Job]:

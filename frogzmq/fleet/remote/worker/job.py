@@ -20,9 +20,10 @@ from frogzmq.fabric.store import space
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import FilesReply, JobState, JobStatus, Results
 from frogzmq.fabric.wire.runs import TrainingReport
+from frogzmq.fleet.local import failure_cause
 from frogzmq.fleet.local.processes import KILL_REPORT
 from frogzmq.fleet.remote.snapshots import Snapshot
-from frogzmq.fleet.remote.worker import cooperation, failure_cause, lifecycle, spare_space
+from frogzmq.fleet.remote.worker import cooperation, lifecycle, spare_space
 from frogzmq.fleet.remote.worker.discovery import SizeMonitor
 from frogzmq.fleet.remote.worker.exports import Export
 from frogzmq.fleet.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
@@ -191,6 +192,7 @@ class Job:
             step=metrics.step,
             metrics=metrics.latest,
             best=metrics.best,
+            run_id=metrics.team.run_id if metrics.team else "",
             error=record.error,
             is_superseded=record.is_superseded,
             awaits_record=record.awaits_record,

@@ -6,7 +6,7 @@ from support.workers.virtual_workers import World
 
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fleet.local.bar_records import encode_bars
-from frogzmq.fleet.remote.worker.failure_cause import MAX_CHARS, find_cause
+from frogzmq.fleet.local.failure_cause import MAX_CHARS, find_cause
 
 FRAMES = 'Traceback (most recent call last):\n  File "train.py", line 1, in <module>\n    main()\n'
 ERROR = FRAMES + "ValueError: bad\n"

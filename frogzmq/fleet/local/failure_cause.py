@@ -1,4 +1,4 @@
-"""Finds why a script has failed in the end of its job's log. This module does no I/O.
+"""Finds why a script has failed in the end of its output. This module does no I/O.
 
 The local launcher's messages say which rank has failed first, and that rank's output says why. The answer
 can quote secrets, so it must stay out of the event log.
@@ -7,6 +7,7 @@ can quote secrets, so it must stay out of the event log.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 from frogzmq.base.text import printable_lines
 from frogzmq.fabric.wire import limits
@@ -30,26 +31,36 @@ _EXCEPTION = re.compile(r"[A-Za-z_][\w.<>]*(?::|$)")
 _ERROR_MESSAGE = re.compile(r"(?:\S.*: )?(?:error|fatal): \D| +what\(\): ", re.IGNORECASE)
 
 
+def plain_line(line: str) -> str:
+    return plain_text(line)[: 2 * MAX_CHARS].rstrip()
+
+
 def find_cause(tail: bytes) -> str:
     """Return one line, which is empty if the log shows no cause, as for a rank on another machine."""
     text = BarExtractor(keeps_snapshots=False).feed(tail + b"\n").decode(errors="replace")
-    lines = [plain_text(line)[: 2 * MAX_CHARS].rstrip() for line in text.split("\n")]
+    lines = [plain_line(line) for line in text.split("\n")]
     failures = (_RANK_FAILURE.match(line) for line in lines if "Restarting it" not in line)
     failure = next(filter(None, failures), None)
     if failure is None:
         return ""
-    output = _output_of(int(failure["rank"] or failure["local_rank"] or 0), lines)
+    rank = int(failure["rank"] or failure["local_rank"] or 0)
+    return explain_exit(lines, rank, failure["signal"] or failure["code"])
+
+
+def explain_exit(lines: Iterable[str], rank: int, ending: str) -> str:
+    """Return why a rank has failed. ``ending`` is its exit code, or the name of the signal that killed it."""
+    output = _output_of(rank, lines)
     cause = _last_error(output)
-    if failure["signal"] == "SIGKILL":
+    if ending == "SIGKILL":
         cause = "Killed by SIGKILL, which often means that the machine ran out of memory."
-    elif failure["signal"]:
-        cause = f"Killed by {failure['signal']}. {cause}"
-    elif not cause and failure["code"] == "1":  # the text of sys.exit() looks like any other output
+    elif ending.startswith(("SIG", "signal")):
+        cause = f"Killed by {ending}. {cause}"
+    elif not cause and ending == "1":  # the text of sys.exit() looks like any other output
         cause = next((f"Last output: {line}" for line in reversed(output) if not line.startswith(" ")), "")
     return limits.clip(" ".join(printable_lines(cause).split()), MAX_CHARS)
 
 
-def _output_of(rank: int, lines: list[str]) -> list[str]:
+def _output_of(rank: int, lines: Iterable[str]) -> list[str]:
     """Return a rank's lines without prefixes, progress bars and warnings."""
     matches = filter(None, map(_RANK_OUTPUT.match, lines))
     output = [_PROGRESS_BAR.sub("", match["text"]) for match in matches if int(match["rank"]) == rank]
