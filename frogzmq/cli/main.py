@@ -405,7 +405,7 @@ def peek(  # noqa: PLR0913  one parameter per option
         typer.Option(
             metavar="NAME",
             help="With --web: a host name or address that browsers on other machines use to reach this one. "
-            "Can be repeated. The dashboard has no password.",
+            "Can be repeated.",
         ),
     ] = None,
     bind: Annotated[
@@ -415,6 +415,12 @@ def peek(  # noqa: PLR0913  one parameter per option
             help="With --web: the address to listen on. Default: loopback, or all addresses with --host.",
         ),
     ] = "",
+    public_metrics: Annotated[
+        bool, typer.Option("--public-metrics", help="With --web: let anyone read /metrics without a token.")
+    ] = False,
+    show_token: Annotated[
+        bool, typer.Option("--metrics-token", help="Print the lasting bearer token of /metrics, and exit.")
+    ] = False,
     directories: Annotated[
         list[Path] | None,
         typer.Argument(
@@ -426,30 +432,35 @@ def peek(  # noqa: PLR0913  one parameter per option
 ) -> None:
     """Monitor all machines live: training progress, metrics, stragglers and bandwidth.
 
-    This machine's peer must be running. In a terminal, press ? for an explanation of the keys and columns,
+    In a terminal, this machine's peer must be running. Press ? for an explanation of the keys and columns,
     and q to quit. If the output is not a terminal, the state is printed once.
+
+    With --web, open the address that is printed. It has a new token, unless FROGZMQ_DASHBOARD_TOKEN is set.
 
     With --receipts, show digests of the inputs and the result of each operation instead. The job must run
     with FROGZMQ_RECEIPTS=1. The exit code is 1 if the receipts differ between machines or ranks.
     """
     from frogzmq.cli.monitor.peek import peek as show
     from frogzmq.cli.monitor.peek import show_receipts
+    from frogzmq.cli.monitor.tokens import Tokens, metrics_token
 
     report_unknown_variables()
     if web and (once or as_json or receipts):
         raise ConfigError("--web cannot be combined with --once, --json or --receipts.")
-    if not web and (host or bind or port is not None):
-        raise ConfigError("--port, --host and --bind require --web.")
+    if not web and (host or bind or port is not None or public_metrics):
+        raise ConfigError("--port, --host, --bind and --public-metrics require --web.")
     if receipts:
         difference = show_receipts(directories or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
         raise typer.Exit(EXIT_CHECK_FAILED if difference else 0)
     if directories:
         raise ConfigError("Directory arguments require --receipts. To select a peer, use --runtime-dir DIR.")
     directory = locate_runtime_dir(explicit=runtime)[0]
-    if web:
+    if show_token:
+        print(metrics_token(directory))
+    elif web:
         from frogzmq.cli.monitor.web import serve
 
-        serve(directory, bind, port, host or [])
+        serve(directory, bind, port, host or [], Tokens.create(directory, public_metrics=public_metrics))
     else:
         show(directory, once=once, as_json=as_json, interval_s=interval)
 

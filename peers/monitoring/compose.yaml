@@ -1,5 +1,6 @@
-# Prometheus and Grafana for `frogzmq peek --web` on this machine. Run `docker compose up -d`, then open
-# http://127.0.0.1:3000. Both containers use the host network and listen on loopback only.
+# Prometheus and Grafana for `frogzmq peek --web` on this machine. Run
+#   METRICS_TOKEN=$(frogzmq peek --metrics-token) docker compose up -d
+# and open http://127.0.0.1:3000. Both containers use the host network and listen on loopback only.
 name: frogzmq
 services:
   prometheus:
@@ -15,6 +16,8 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - samples:/prometheus
+    secrets:
+      - metrics_token
   grafana:
     image: grafana/grafana:12.1.0
     network_mode: host
@@ -29,3 +32,6 @@ services:
       - ./dashboard.json:/etc/grafana/frogzmq.json:ro
 volumes:
   samples:
+secrets:
+  metrics_token:
+    environment: METRICS_TOKEN  # The container's user could not read the private file.

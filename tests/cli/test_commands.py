@@ -32,7 +32,7 @@ from frogzmq.fabric.wire.messages.session import Error, LocalHello, LocalWelcome
 
 ROOT = Path(__file__).parents[2]
 NO_REPORTS = {
-    "overview": {"jobs": [], "waiting": [], "machines": [], "ops": [], "events": [], "worker_jobs": []}
+    "overview": {key: [] for key in ("jobs", "waiting", "machines", "ops", "events", "runs", "worker_jobs")}
 }
 
 

@@ -29,6 +29,7 @@ from support.running.waiting import wait_until
 
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
+from frogzmq.cli.monitor.web import STATIC_FILES
 from frogzmq.errors import WireError
 from frogzmq.fabric.daemon.monitoring import event_log
 from frogzmq.fabric.daemon.monitoring.status import ComputeLoad
@@ -116,10 +117,12 @@ def test_events_report_departures_and_are_readable_without_a_peer(blocked_job: A
 @pytest.mark.integration
 def test_dashboard_checks_the_host_header_and_is_read_only(blocked_job: Any) -> None:
     runtime_dir = blocked_job[0][0].runtime_dir
-    with web_dashboard(runtime_dir, "--host", "Desk.example", "--bind", "127.0.0.1") as address:
+    with web_dashboard(
+        runtime_dir, "--host", "Desk.example", "--bind", "127.0.0.1", "--public-metrics"
+    ) as dashboard:
 
         def request(path: str, host: str = "localhost", method: str = "GET") -> tuple[int, str]:
-            with closing(HTTPConnection(address.split("/")[2], timeout=30)) as connection:
+            with closing(HTTPConnection(dashboard.host, timeout=30)) as connection:
                 connection.request(method, path, headers={"Host": host})
                 response = connection.getresponse()
                 return response.status, response.read().decode()
@@ -128,11 +131,14 @@ def test_dashboard_checks_the_host_header_and_is_read_only(blocked_job: Any) -> 
             request("/", host)[0] for host in ("localhost:1", "[::1]:1", "127.0.0.1", "desk.EXAMPLE:80")
         } == {200}
         for host in ("other.example", "localhost.other.example", "x@localhost", "[", ""):
-            assert {request(path, host)[0] for path in ("/", "/live", "/metrics")} == {403}
+            assert {request(path, host)[0] for path in ("/", "/state", "/metrics")} == {403}
         assert (request("/../web.py")[0], request("/", method="POST")[0]) == (404, 501)
         assert f'frogzmq_machine_up{{machine="{BETA}"' in request("/metrics")[1]
-        assert "innerHTML" not in request("/page.js")[1]
-        assert "--port" in frogzmq(runtime_dir, "peek", "--web", "--port", address.split(":")[2][:-1], code=2)
+        assert request("/state")[0] == 401
+        assert not any("innerHTML" in request(path)[1] for path in STATIC_FILES)
+        assert "--port" in frogzmq(
+            runtime_dir, "peek", "--web", "--port", dashboard.host.split(":")[1], code=2
+        )
 
 
 @pytest.mark.integration

@@ -3,15 +3,13 @@
 import pytest
 
 from frogzmq.cli.monitor.fabric import NOT_CALLED
-from frogzmq.cli.monitor.relevance import UNTIMED_STEP_S, for_page
+from frogzmq.cli.monitor.relevance import UNTIMED_STEP_S, shown_metrics, shown_waits
 
 
 def shown(why=NOT_CALLED, for_s=5.0, **fields):
     job = {"name": "j", "steps_per_s": 0.0, "members": 0, "loss": None, "metrics": {}} | fields
     waiting = [{"job": name, "why": why, "for_s": for_s} for name in ("j", "another job")]
-    page = for_page({"jobs": [job], "waiting": waiting})
-    assert (page["waiting"], page["jobs"][0]["metrics"]) == (waiting, job["metrics"])
-    return page["jobs"][0]["shown"]
+    return {"waits": shown_waits(job, {"waiting": waiting}), "metrics": list(shown_metrics(job).items())}
 
 
 @pytest.mark.parametrize(

@@ -3,21 +3,20 @@
 import csv
 import io
 import shlex
+from dataclasses import replace
 
 import pytest
 from rich.cells import cell_len
-from support.workers.launches import A, B, status
+from support.workers.launches import A, B, as_runs, status
 
 from frogzmq.cli.jobs import tables
 from frogzmq.cli.jobs.comparison import print_sweep, sweep_csv
-from frogzmq.cli.jobs.ranking import rank_lines
-from frogzmq.cli.jobs.rows import job_row
-from frogzmq.cli.jobs.varied_arguments import varied_arguments
-from frogzmq.cli.monitor.sweeps import SweepFeed
+from frogzmq.cli.runs.model import group_sweeps
+from frogzmq.cli.runs.ranking import rank_lines
+from frogzmq.cli.runs.varied_arguments import varied_arguments
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import BestModel, JobState, SweepLine, exit_text
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import list_sweeps
 from frogzmq.fleet.remote.launcher.sweeps import expand
 
 
@@ -26,7 +25,7 @@ def sweep_of(*lines):
         place = SweepLine(id="5" * 32, name="rates.txt", line=number)
         return Job({A: status(JobState(state), id=f"{number:032x}", sweep=place, **fields)})
 
-    return list_sweeps(job(number, **fields) for number, fields in enumerate(lines, 1))[0]
+    return group_sweeps(as_runs(job(number, **fields) for number, fields in enumerate(lines, 1)))[0]
 
 
 @pytest.mark.parametrize(
@@ -46,8 +45,8 @@ def test_only_the_arguments_that_differ_are_shown(lines, expected):
     written = dict(enumerate(map(shlex.split, lines), 1))
     expanded = expand(written, ["--epochs", "2", "--out", "gpt2/{n}"], "gpt2/{n}", {})
     sweep = sweep_of(*({"arguments": line.arguments, "output": line.output} for line in expanded.values()))
-    assert varied_arguments(sweep, written) == expected
-    without_the_file = varied_arguments(sweep, {})
+    assert varied_arguments(replace(sweep, written=written)) == expected
+    without_the_file = varied_arguments(sweep)
     assert "--out" not in without_the_file
     assert without_the_file.keys() >= expected.keys()
 
@@ -61,18 +60,27 @@ def test_lines_without_a_finite_value_are_last_in_either_direction():
         rank_lines(sweep, "score")
 
 
-def test_the_table_and_the_page_rank_by_the_saved_model(capsys, tmp_path):
+def test_a_failed_line_is_last_whatever_its_score():
+    sweep = sweep_of(
+        {"state": "failed", "metrics": {"loss": 0.1}},
+        {"metrics": {"loss": "NaN"}},
+        {"metrics": {"loss": 2.0}},
+    )
+    assert list(rank_lines(sweep).scores) == [3, 2, 1]
+    assert list(rank_lines(sweep, "loss", descending=True).scores) == [3, 2, 1]
+
+
+def test_lines_are_ranked_by_the_saved_model(capsys):
     def line(last, saved):
         best = BestModel(metric="f1", greater_is_better=True, step=4, metrics={"f1": saved})
         return {"metrics": {"f1": last, "eval_loss": 1 - last}, "best": best}
 
     sweep = sweep_of(line(0.7, 0.7), line(0.1, 0.9), line(0.5, 0.8))
-    print_sweep(sweep, rank_lines(sweep), {})
+    print_sweep(sweep, rank_lines(sweep))
     text = capsys.readouterr().out
     assert [int(row.split()[0]) for row in text.splitlines()[1:4]] == [2, 3, 1]
     assert "line 2 has the highest f1: 0.9000, with its best model, from step 4." in text
-    assert [row["line"] for row in SweepFeed(tmp_path)._sweep_row(sweep)["lines"]] == [2, 3, 1]
-    assert job_row(sweep.lines[2])["metrics"]["f1"] == 0.1
+    assert sweep.lines[2].metrics["f1"] == 0.1
 
 
 MIXED = " For lines without a best model, the last value counts."
@@ -108,8 +116,8 @@ def test_the_summary_says_when_it_compares_last_values(best_scores, metric, expe
 def test_a_job_has_the_metrics_of_rank_0_and_the_first_error():
     first = status(JobState.FAILED, step=5, metrics={"f1": 0.5}, error="KeyError", ended_ago_s=9.0)
     second = status(JobState.FAILED, step=6, error="RankLost", ended_ago_s=8.0)
-    row = job_row(Job({B: second, A: first}))
-    assert (row["metrics"], row["error"]) == ({"f1": 0.5}, "KeyError")
+    [run] = as_runs([Job({B: second, A: first})])
+    assert (run.metrics, run.error) == ({"f1": 0.5}, "KeyError")
 
 
 @pytest.mark.parametrize("width", [80, 200])
@@ -117,7 +125,7 @@ def test_many_metrics_fit_the_terminal(capsys, monkeypatch, width):
     monkeypatch.setattr(tables, "width_limit", lambda: width)
     metrics = {f"eval_精度_{number}": number / 7 for number in range(32)}
     sweep = sweep_of({"metrics": metrics | {"flos_per_sample": 1.0}}, {"metrics": metrics})
-    print_sweep(sweep, rank_lines(sweep), {})
+    print_sweep(sweep, rank_lines(sweep))
     text = capsys.readouterr().out
     assert max(map(cell_len, text.splitlines())) <= width
     assert set(text.split()) >= metrics.keys()
@@ -128,7 +136,7 @@ def test_each_cause_is_printed_once(capsys):
     failed = {"state": "failed", "exit_code": 1, "detail": exit_text(1), "error": "KeyError: \x1b[2J"}
     stopped = {"state": "stopped", "detail": "It has reached its time limit."}
     sweep = sweep_of(failed, failed, stopped, failed, stopped)
-    print_sweep(sweep, rank_lines(sweep), {})
+    print_sweep(sweep, rank_lines(sweep))
     named = capsys.readouterr().out
     assert "Lines 1-2,4 (failed): KeyError" in named
     tables.print_jobs([sweep], everything=False)
@@ -144,7 +152,7 @@ def test_each_cause_is_printed_once(capsys):
 def test_text_stays_text_in_csv(text, prefix):
     line = {"state": "failed", "arguments": [f"--x={text}"], "error": text, "metrics": {text: -1.5}}
     sweep = sweep_of(line, {"arguments": []})
-    file = io.StringIO(sweep_csv(sweep, rank_lines(sweep), {}), newline="")
+    file = io.StringIO(sweep_csv(sweep, rank_lines(sweep)), newline="")
     first, second = csv.DictReader(file, quoting=csv.QUOTE_NONNUMERIC)
     assert all(header[0].isalpha() for header in first)
     assert first["arg:--x"] == first["error"] == prefix + text

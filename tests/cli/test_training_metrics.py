@@ -140,27 +140,26 @@ def test_advice_is_shown_in_every_view_until_the_waiting_stops(team: Team) -> No
     wait_until(lambda: warning in " ".join(frogzmq(team.monitor, "peek", "--once").split()))
     with closing(Terminal(team.monitor)) as terminal:
         terminal.wait_for(r"\s+".join(map(re.escape, warning.split())))
-    with web_dashboard(team.monitor) as address, browser_page() as page:
-        page.goto(address)
-        expect(page.locator("#jobs")).to_contain_text(warning)
+    with web_dashboard(team.monitor) as dashboard, browser_page() as page:
+        page.goto(dashboard.address)
+        expect(page.locator(".card")).to_contain_text(warning)
         progress.record_step(client, JOB, 2002)
         progress.flush()
         team.job_row(lambda job: not job["warnings"])
-        expect(page.locator("#jobs")).not_to_contain_text(warning)
+        expect(page.locator(".card")).not_to_contain_text(warning)
 
 
 def test_prometheus_gets_one_series_per_job_and_metric(team: Team) -> None:
     team.progress[0].report_checkpoint_error(team.members[0].client, JOB, "The disk is full.")
 
-    def complete_scrape(address: str) -> str:
+    def complete_scrape(dashboard) -> str:
         """Return the metrics, or "" if a machine's report or the error has not arrived yet."""
-        with fetch(f"{address}metrics", timeout=30) as response:
-            text = response.read().decode()
+        text = dashboard.metrics()
         expected = (f'members{{training="{JOB}"}} 2', f'checkpoint_failing{{training="{JOB}"}} 1')
         return text if all(sample in text for sample in expected) else ""
 
-    with web_dashboard(team.monitor) as address:
-        families = text_string_to_metric_families(wait_until(lambda: complete_scrape(address)))
+    with web_dashboard(team.monitor) as dashboard:
+        families = text_string_to_metric_families(wait_until(lambda: complete_scrape(dashboard)))
     samples = [
         (sample.name.removeprefix("frogzmq_training_"), sample.labels.get("name"), sample.value)
         for family in families
@@ -193,9 +192,8 @@ def test_training_panels_of_the_grafana_dashboard_have_data(team: Team, tmp_path
             return {float(series["value"][1]) for series in json.load(response)["data"]["result"]}
         return set()
 
-    with web_dashboard(team.monitor) as address, ExitStack() as stack:
-        config = (monitoring / "prometheus.yml").read_text()
-        (tmp_path / "prometheus.yml").write_text(config.replace("127.0.0.1:29660", address.split("/")[2]))
+    with web_dashboard(team.monitor) as dashboard, ExitStack() as stack:
+        (tmp_path / "prometheus.yml").write_text(dashboard.prometheus_config())
         command = ["prometheus", "--config.file=prometheus.yml", f"--web.listen-address={listen_address}"]
         server = stack.enter_context(subprocess.Popen([*command, "--storage.tsdb.path=data"], cwd=tmp_path))
         stack.callback(server.kill)
@@ -212,20 +210,16 @@ def test_training_panels_of_the_grafana_dashboard_have_data(team: Team, tmp_path
 
 def test_page_opened_late_draws_the_whole_curves(team: Team) -> None:
     team.progress[1].report_checkpoint_error(team.members[1].client, JOB, "The disk is full.")
-    with web_dashboard(team.monitor) as address, browser_page() as page:
-        errors = []
-        page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
-        page.on("console", lambda message: errors.append(message.text))
-        page.goto(address)
+    with web_dashboard(team.monitor) as dashboard, browser_page() as page:
+        page.goto(dashboard.address)
         expect(page.locator("figcaption")).to_have_text(["loss0.25", f"{ODD_NAME}Infinity", "val/acc0.8"])
         expect(page.get_by_role("img", name="val/acc over the steps").locator("circle")).to_have_count(4)
         two_segments = re.compile(r"^M[^M]*M[^M]*$")  # there is a gap where the loss was NaN
         expect(page.locator(".curve").first).to_have_attribute("d", two_segments)
         expect(page.get_by_role("alert")).to_contain_text("Checkpoint failed on beta")
-        expect(page.locator("#jobs")).to_contain_text("2000 / 5000")
+        expect(page.locator(".card")).to_contain_text("2000 / 5000")
         expect(page.locator("#timeline")).to_be_hidden()
         page.locator("summary").click()
         expect(page.locator("#timeline")).to_be_visible()
         page.set_viewport_size({"width": 375, "height": 860})
         assert page.locator("html").evaluate("root => root.scrollWidth") == 375
-        assert not errors

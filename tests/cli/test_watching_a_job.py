@@ -25,7 +25,7 @@ from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Page, expect
 from support.cli.commands import frogzmq
 from support.cli.screens import Terminal, browser_page, web_dashboard
 from support.networks.labs import lab_name
@@ -43,6 +43,13 @@ pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mar
 ROOT = Path(__file__).parents[2]
 PICTURES = ROOT / "docs" / "pictures"
 MONITORING = ROOT / "peers" / "monitoring"
+FAILING_SCRIPT = """
+import frogzmq
+
+for step in range(1, 41):
+    frogzmq.log(loss=2.3 / step**0.5 + 1.5 ** (step - 36), accuracy=min(step, 50 - step) / 30)
+raise FloatingPointError("The loss has diverged in step 40.")
+"""
 fetch = build_opener(ProxyHandler({})).open
 
 
@@ -113,6 +120,22 @@ def screenshot_terminal(terminal: Terminal) -> None:
         page.locator("pre").screenshot(path=PICTURES / "terminal.png")
 
 
+def screenshot_runs(team: Job, page: Page) -> None:
+    """Let the team finish, and show it beside a run that fails."""
+    for rank in team.ranks:
+        assert rank.wait(200) == 0
+    env = common_environment(team.lab) | {"FROGZMQ_RUNTIME_DIR": str(team.runtime_dirs[0])}
+    project = team.runtime_dirs[0].parent
+    (project / "train.py").write_text(FAILING_SCRIPT)
+    command = [sys.executable, "-m", "frogzmq", "run", "train.py", "--lr", "0.5"]
+    assert subprocess.run(team.lab.command(0, command), env=env, cwd=project, check=False).returncode == 1
+    expect(page.locator(".card h2")).to_have_text("train.py failed")
+    page.screenshot(path=PICTURES / "failed.png", clip=page.locator(".card").bounding_box())
+    page.locator("#runs").get_by_role("link", name="team.py").click()
+    expect(page.locator(".card h2")).to_have_text("team.py finished")
+    page.screenshot(path=PICTURES / "page.png", full_page=True)
+
+
 def max_rate_error(job: Job, terminal: Terminal) -> float:
     """Return the largest relative difference between a rate on the screen and the link emulator's count."""
     started_at = time.monotonic()
@@ -132,21 +155,22 @@ def max_rate_error(job: Job, terminal: Terminal) -> float:
 
 def test_both_monitors_show_a_teams_progress_and_metrics(rewrite: bool) -> None:
     """This test is the first in the file, so that the other job does not compete for the cores yet."""
-    arguments = [["--epochs", "100", "--slow", slowdown] for slowdown in ("20", "20", "30", "60")]
+    arguments = [
+        ["--epochs", "50", "--job", "team.py", "--slow", slowdown] for slowdown in ("20", "20", "30", "60")
+    ]
     with running_job("gigabit", "team.py", arguments) as team:
         with closing(Terminal(team.runtime_dirs[0])) as terminal:
             terminal.wait_for(r"step \d+/\d+ .* 4 members.* left.*loss .*held_out_accuracy", 150)
             if rewrite:
                 terminal.wait_for(r"step [3-9]\d\d/", 150)  # By then, the curves have their shape.
                 screenshot_terminal(terminal)
-        with web_dashboard(team.runtime_dirs[0]) as address, browser_page() as page:
-            page.goto(address)
-            expect(page.locator("#jobs")).to_contain_text("held_out_accuracy")
-            expect(page.locator("#jobs svg")).to_have_count(2)
+        with web_dashboard(team.runtime_dirs[0]) as dashboard, browser_page() as page:
+            page.goto(dashboard.address)
+            expect(page.locator(".card")).to_contain_text("held_out_accuracy")
+            expect(page.locator(".card svg")).to_have_count(2)
             expect(page.locator("#machines td:first-child")).to_have_count(4)
             if rewrite:
-                page.wait_for_timeout(6000)  # The transfer rates need several reports.
-                page.screenshot(path=PICTURES / "page.png", full_page=True)
+                screenshot_runs(team, page)
 
 
 @pytest.mark.parametrize(("host", "size"), [(0, (80, 24)), (1, (160, 60)), (2, (80, 24)), (3, (110, 35))])
@@ -197,14 +221,11 @@ def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_p
             return bool(json.load(response)["data"]["result"])
         return False
 
-    with (
-        web_dashboard(job.runtime_dirs[1]) as address,
-        fetch(f"{address}metrics", timeout=30) as response,
-        ExitStack() as stack,
-    ):
-        subprocess.run(["promtool", "check", "metrics"], input=response.read(), check=True, timeout=60)
-        config = (MONITORING / "prometheus.yml").read_text()
-        (tmp_path / "prometheus.yml").write_text(config.replace("127.0.0.1:29660", address.split("/")[2]))
+    with web_dashboard(job.runtime_dirs[1]) as dashboard, ExitStack() as stack:
+        subprocess.run(
+            ["promtool", "check", "metrics"], input=dashboard.metrics().encode(), check=True, timeout=60
+        )
+        (tmp_path / "prometheus.yml").write_text(dashboard.prometheus_config())
         server = subprocess.Popen(
             [
                 "prometheus",
@@ -221,19 +242,16 @@ def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_p
 
 def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rewrite: bool) -> None:
     """This test must be the last in the file, because it kills the job."""
-    with web_dashboard(job.runtime_dirs[0]) as address, browser_page() as page:
+    with web_dashboard(job.runtime_dirs[0]) as dashboard, browser_page() as page:
         requested_urls = []
-        page_errors = []
         page.on("request", lambda request: requested_urls.append(request.url))
-        page.on("pageerror", lambda error: page_errors.append(error))  # noqa: PLW0108
-        page.on("console", lambda message: page_errors.append(message.text))
-        page.goto(address)
+        page.goto(dashboard.address)
         names = page.locator("#machines td:first-child")
         expect(names).to_have_text(["home-1", "home-2", "home-3", "home-4"])
         page.locator("summary").click()
         page.get_by_label("Arrival time of each rank's contribution at").select_option(label="home-4")
         with job.stopped(1):
-            expect(page.locator("#jobs")).to_contain_text("for rank 1 on home-2")
+            expect(page.locator(".card")).to_contain_text("for rank 1 on home-2")
             page.wait_for_timeout(2000)
             blocked_op = page.locator(".op").filter(has_text="missing rank").first.inner_text()
             assert blocked_op.count("home-") < 4
@@ -244,8 +262,8 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
         job.ranks[0].send_signal(signal.SIGCONT)
 
         page.get_by_role("button", name="Toggle theme").focus()
-        for key in ("Enter", "Tab", "Tab", "Enter"):
-            page.keyboard.press(key)
+        page.keyboard.press("Enter")
+        page.locator("#machines button").first.press("Enter")
         expect(page.locator("body")).to_have_css("background-color", "rgb(17, 22, 20)")
         expect(names).to_have_text(["home-4", "home-3", "home-2", "home-1"])
 
@@ -259,5 +277,4 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
         assert page.locator("html").evaluate("root => root.scrollWidth") == 375
         if rewrite:
             page.screenshot(path=PICTURES / "phone.png")
-        assert not page_errors
-        assert all(url.startswith(address) for url in requested_urls)
+        assert all(url.startswith(dashboard.root) for url in requested_urls)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from functools import partial
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -88,9 +87,8 @@ def test_peek_and_prometheus_show_the_training(members, tmp_path, exchange):
     text = commands.frogzmq(members.runtime, "peek", "--once")
     assert "loss 0.5 · accuracy 0.75" in text
     assert f"/{4 * FOREVER} · epoch " in text
-    fetch = build_opener(ProxyHandler({})).open
-    with web_dashboard(members.runtime) as address, fetch(f"{address}metrics", timeout=30) as response:
-        families = text_string_to_metric_families(response.read().decode())
+    with web_dashboard(members.runtime) as dashboard:
+        families = text_string_to_metric_families(dashboard.metrics())
     values = {
         sample.labels.get("name") or sample.name.removeprefix("frogzmq_training_"): sample.value
         for family in families

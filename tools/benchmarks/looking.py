@@ -22,10 +22,12 @@ from playwright.sync_api import Page, sync_playwright
 from frogzmq.base.platform.network import free_port
 from frogzmq.base.platform.probes import cpu_seconds
 from frogzmq.base.platform.processes import descendants_of
+from frogzmq.cli.monitor.tokens import Tokens
 from frogzmq.cli.monitor.web import serve
 from frogzmq.workbench.bench.launch import Ranks
 from frogzmq.workbench.bench.spec import RankLayout
 
+TOKEN = "benchmark"
 INTERVAL_S = 3.0
 SETTLE_S = 0.5
 START_TIMEOUT_S = 120.0
@@ -50,7 +52,7 @@ def process_tree(pid: int) -> list[int]:
 
 def serve_quietly(directory: Path, port: int) -> None:
     with redirect_stdout(None):
-        serve(directory, "", port, [])
+        serve(directory, "", port, [], Tokens(TOKEN, None))
 
 
 @contextmanager
@@ -64,7 +66,7 @@ def live_dashboard(page: Page, directory: Path, port: int) -> Iterator[list[int]
     try:
         if page.url == "about:blank":
             time.sleep(INTERVAL_S)
-            page.goto(f"http://127.0.0.1:{port}/")
+            page.goto(f"http://127.0.0.1:{port}/?token={TOKEN}")
         else:
             time.sleep(SETTLE_S)
             page.dispatch_event("#pause", "click")

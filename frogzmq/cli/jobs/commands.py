@@ -41,11 +41,11 @@ def jobs(
         typer.Option(metavar="FILE", help="Write a sweep's table to this CSV file. With -, print the CSV."),
     ] = None,
 ) -> None:
-    """List the queued, running and recent jobs of 'frogzmq run --on', and the workers.
+    """List the queued, running and recent jobs, and the workers.
 
-    Run it on any machine that the workers allow. The machine that launched a job also lists it after the
-    workers have deleted it. Jobs that were started without --on are shown by 'frogzmq
-    peek'. The exit code is 2 if every worker refuses this machine, or if another protocol hides the jobs.
+    Any machine that the workers allow lists their jobs, and the one that launched a job also lists it after
+    they have deleted it. A run without --on is listed everywhere while it trains, and afterward on its own
+    machines. The exit code is 2 if every worker refuses this machine, or if another protocol hides jobs.
     """
     from frogzmq.cli.jobs.overview import show_jobs
 

@@ -11,45 +11,44 @@ from rich.cells import cell_len, set_cell_size
 from frogzmq.base.text import inflect
 from frogzmq.cli.formatting import ranks_text
 from frogzmq.cli.jobs import tables
-from frogzmq.cli.jobs.ranking import Ranking
-from frogzmq.cli.jobs.rows import job_row
 from frogzmq.cli.jobs.tables import EMPTY, GAP
-from frogzmq.cli.jobs.varied_arguments import NUMERIC, varied_arguments
+from frogzmq.cli.runs.model import RunGroup
+from frogzmq.cli.runs.ranking import Ranking
+from frogzmq.cli.runs.table import METRIC, sweep_table
+from frogzmq.cli.runs.varied_arguments import NUMERIC, varied_arguments
 from frogzmq.fabric.wire.reports import printable
-from frogzmq.fleet.remote.launcher.listing import Sweep
-from frogzmq.fleet.remote.launcher.sweeps import Lines
 from frogzmq.fleet.remote.names import join_names
 
 FORMULA_STARTS = ("=", "+", "-", "@")
 
 
-def print_sweep(sweep: Sweep, ranking: Ranking, written: Lines) -> None:
-    rows = [job_row(sweep.lines[number]) for number in ranking.scores]
+def print_sweep(sweep: RunGroup, ranking: Ranking) -> None:
+    runs = [sweep.lines[number] for number in ranking.scores]
     cells = tables.job_columns(notes=[])
-    columns = [["line", *map(str, ranking.scores)], ["state", *map(cells["state"], rows)]]
-    for name, values in varied_arguments(sweep, written).items():
+    columns = [["line", *map(str, ranking.scores)], ["state", *map(cells["state"], runs)]]
+    for name, values in varied_arguments(sweep).items():
         columns.append([name, *(values.get(number, EMPTY) for number in ranking.scores)])
     for name in ranking.names:
         scores = [score.get(name) for score in ranking.scores.values()]
         columns.append([name, *map(tables.format_metric, scores)])
-    columns.append(["best step", *(str(row["best"]["step"]) if row["best"] else EMPTY for row in rows)])
+    columns.append(["best step", *(str(run.best.step) if run.best else EMPTY for run in runs)])
     columns += [
-        [title, *map(cells[title], rows)] for title in ("step", "duration", "attempt", "results", "machines")
+        [title, *map(cells[title], runs)] for title in ("step", "duration", "attempt", "results", "machines")
     ]
     _print_in_blocks([column for column in columns if set(column[1:]) != {EMPTY}])
 
     explained = defaultdict[tuple[str, str], set[int]](set)
-    for row in sorted(rows, key=lambda row: row["line"]):
-        if text := tables.note_for(row):
-            explained[row["state"], text].add(row["line"])
+    for number, run in sweep.lines.items():
+        if text := tables.note_for(run):
+            explained[run.state, text].add(number)
         # The last attempt may have been on a broken worker, whose error would hide that of the script.
-        for attempt in row["other_attempts"]:
-            if attempt["error"] not in ("", row["error"]):
-                where = join_names(machine["name"] for machine in attempt["machines"])
-                explained[f"an attempt on {where}", attempt["error"]].add(row["line"])
+        for attempt in run.other_attempts:
+            if attempt.error not in ("", run.error):
+                where = join_names(machine.name for machine in attempt.machines)
+                explained[f"an attempt on {where}", attempt.error].add(number)
     for (state, text), numbers in explained.items():
         print(printable(f"{inflect(len(numbers), 'Line')} {ranks_text(numbers)} ({state}): {text}"))
-    if any(row["best"] for row in rows):
+    if any(run.best for run in runs):
         print("Lines with a best step show the evaluation of their best model. Other values are the last.")
     print(printable(f"{sweep}{tables.best_line(sweep, ranking)}"), flush=True)
     if ranking.names and not ranking.metric:
@@ -75,25 +74,16 @@ def _padded(column: list[str]) -> list[str]:
     return [set_cell_size(cell, width) for cell in cells]
 
 
-def sweep_csv(sweep: Sweep, ranking: Ranking, written: Lines) -> str:
-    """Return the table as CSV. Prefixes keep the user's names from being read as headers or formulas."""
-    arguments = varied_arguments(sweep, written)
+def sweep_csv(sweep: RunGroup, ranking: Ranking) -> str:
+    rows = sweep_table(sweep, ranking)
     text = io.StringIO()
     writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC)
-    for position, (number, score) in enumerate(ranking.scores.items()):
-        row = job_row(sweep.lines[number])
-        record = {
-            **{key: row[key] for key in ("line", "name", "state")},
-            **{f"arg:{name}": values.get(number) for name, values in arguments.items()},
-            **{f"metric:{name}": float(score[name]) if name in score else None for name in ranking.names},
-            "best_step": row["best"]["step"] if row["best"] else None,
-            **{key: row[key] for key in ("step", "duration_s", "output", "error")},
-            "detail": row["reason"] or tables.end_detail(row),
-            "machines": " ".join(machine["name"] for machine in row["machines"]),
-        }
-        if position == 0:
-            writer.writerow(record.keys())
-        writer.writerow(map(_escape_formula, record.values()))
+    writer.writerow(rows[0].keys())
+    for row in rows:
+        writer.writerow(
+            float(cell) if column.startswith(METRIC) and cell is not None else _escape_formula(cell)
+            for column, cell in row.items()
+        )
     return text.getvalue()
 
 

@@ -1,65 +1,13 @@
-"""The rows of ``frogzmq jobs --json``, from which its tables are made too. Released keys never change."""
+"""The workers in ``frogzmq jobs --json``, from which its table is made too. Released keys never change."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from frogzmq.cli.formatting import Row
-from frogzmq.cli.jobs.ranking import best_model, latest_metrics
-from frogzmq.fabric.wire.launch import JobState, WorkerStatus
-from frogzmq.fabric.wire.metrics import LOSS
-from frogzmq.fleet.remote.launcher.job import Job, attempt_number
-from frogzmq.fleet.remote.launcher.listing import silent_machines
-from frogzmq.fleet.remote.launcher.machines import Absence, Cause, Machine
+from frogzmq.fabric.wire.launch import WorkerStatus
+from frogzmq.fleet.remote.launcher.machines import Absence, Machine
 from frogzmq.fleet.remote.slots import unusable_devices
-
-
-def job_row(job: Job) -> Row:
-    info, furthest, known = job.info, job.furthest, job.known
-    fields = {"state", "detail", "exit_code", "results", "other_files", "devices", "error"}
-    machines = [
-        {"name": machine.name, "peer": machine.peer} | status.model_dump(include=fields)
-        for machine, status in known.items()
-    ]
-    unknown: dict[str, Any] = {"state": "unknown", "exit_code": None, "results": "unknown", "other_files": ""}
-    machines += [
-        {"name": machine.name, "peer": machine.peer, "detail": str(absence), "devices": [], "error": ""}
-        | unknown
-        for machine, absence in silent_machines(job).items()
-        if machine not in known and (not info.elastic or info.retries or absence.cause is Cause.REFUSED)
-    ]
-    may_run_elsewhere = job.state is JobState.PAUSED and info.elastic and len(machines) > len(known)
-    metrics, best = latest_metrics(job), best_model(job)
-    # The machine that failed first has the cause. The others may only have lost their connection to it.
-    by_end = sorted(known.values(), key=lambda status: (-(status.ended_ago_s or 0), status.duration_s or 0))
-    errors = [status.error for status in by_end if status.error]
-    return {
-        "name": job.full_name,
-        "id": info.job_id,
-        "state": "unknown" if may_run_elsewhere else job.label,
-        "elastic": info.elastic,
-        "created_at": info.created_at,
-        "launcher": info.launcher_name,
-        "output": info.output,
-        "results": job.results.value,
-        "machines": machines,
-        "reason": job.reason,
-        "script": info.script,
-        "arguments": info.arguments,
-        "gpus": info.gpus,
-        "sweep": info.sweep.full_name if info.sweep else None,
-        "line": info.sweep.line if info.sweep else None,
-        "duration_s": furthest.duration_s,
-        "step": furthest.step,
-        "loss": metrics.get(LOSS),
-        "metrics": metrics,
-        "best": best.model_dump() if best else None,
-        "error": errors[0] if errors and job.state is JobState.FAILED else "",
-        "retries": info.retries,
-        "attempt": attempt_number(info) if job.is_attempt else None,
-        "other_attempts": [{**job_row(attempt), "id": attempt.id} for attempt in job.other_attempts],
-        "advice": info.advice,
-    }
 
 
 def worker_row(machine: Machine, answer: WorkerStatus | Absence) -> Row:

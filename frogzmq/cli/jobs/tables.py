@@ -8,19 +8,17 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import TypeAlias
+from typing import TypeVar
 
 from frogzmq.base.platform.shell import shell_command
 from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.cli.formatting import Row
-from frogzmq.cli.jobs.ranking import Ranking, best_model, rank_lines
-from frogzmq.cli.jobs.rows import job_row
+from frogzmq.cli.runs.model import Run, RunGroup, Source, WorkerPart, runs_of
+from frogzmq.cli.runs.ranking import Ranking, rank_lines
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.launch import JobState, Results, exit_text
+from frogzmq.fabric.wire.launch import JobState, Results
 from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES
 from frogzmq.fabric.wire.reports import printable
-from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.listing import Sweep, jobs_of
 from frogzmq.fleet.remote.launcher.machines import Cause
 from frogzmq.fleet.remote.names import quote_job
 
@@ -32,32 +30,32 @@ OPTIONAL_COLUMNS = ("launched", "results")  # are left out of a table that is wi
 EMPTY = "-"
 GAP = "  "
 
-Columns: TypeAlias = Mapping[str, Callable[[Row], str]]
+T = TypeVar("T")
 
 
 def note(text: str) -> None:
     print(printable(text), file=sys.stderr)
 
 
-def print_jobs(launches: list[Job | Sweep], *, everything: bool) -> None:
+def print_jobs(launches: list[Run | RunGroup], *, everything: bool) -> None:
     shown = [
         launch
         for position, launch in enumerate(launches)
         if everything or position < RECENT_LAUNCHES or launch.is_active or _has_unfetched(launch)
     ]
-    rows: list[Row] = []
+    rows: list[Run] = []
     summaries = []
     remaining_lines = SHOWN_LINES
     for launch in shown:
-        jobs = jobs_of(launch)
-        if isinstance(launch, Sweep):
-            jobs = jobs if everything else _most_relevant(jobs, remaining_lines)
-            remaining_lines -= len(jobs)
+        runs = runs_of(launch)
+        if isinstance(launch, RunGroup):
+            runs = runs if everything else _most_relevant(runs, remaining_lines)
+            remaining_lines -= len(runs)
             summary = f"{launch}{best_line(launch, rank_lines(launch))}"
-            if len(jobs) < len(launch.lines):
-                summary += f" To list all its lines, run `frogzmq jobs {quote_job(launch.full_name)}`."
+            if len(runs) < len(launch.lines):
+                summary += f" To list all its lines, run `frogzmq jobs {quote_job(launch.name)}`."
             summaries.append(summary)
-        rows += map(job_row, jobs)
+        rows += runs
     notes = list(dict.fromkeys(filter(None, map(note_for, rows))))
     _print_table(job_columns(notes), rows, overflowing="arguments")
     lines = [*(f"Note {number}: {text}" for number, text in enumerate(notes, 1)), *summaries]
@@ -69,38 +67,39 @@ def print_jobs(launches: list[Job | Sweep], *, everything: bool) -> None:
     note_unfetched(launches)
 
 
-def note_unfetched(launches: list[Job | Sweep]) -> None:
+def note_unfetched(launches: list[Run | RunGroup]) -> None:
     if unfetched := next(filter(_has_unfetched, launches), None):
-        command = f"frogzmq logs -f {quote_job(unfetched.full_name)}"
+        command = f"frogzmq logs -f {quote_job(unfetched.name)}"
         note(f"The workers keep unfetched results. To fetch the newest, run `{command}`.")
 
 
-def _has_unfetched(launch: Job | Sweep) -> bool:
-    return any(job.results is Results.UNFETCHED for job in jobs_of(launch))
+def _has_unfetched(launch: Run | RunGroup) -> bool:
+    return any(run.results is Results.UNFETCHED for run in runs_of(launch))
 
 
-def _most_relevant(jobs: list[Job], count: int) -> list[Job]:
+def _most_relevant(runs: list[Run], count: int) -> list[Run]:
     """Choose the lines that run, then those that have a problem, and then those that wait."""
-    ranks = {JobState.QUEUED: 1, JobState.FINISHED: 2, JobState.STOPPED: 2}
-    ranked = sorted(jobs, key=lambda job: (not (job.statuses and job.is_active), ranks.get(job.state, 0)))
-    chosen = {job.id for job in ranked[: max(count, 0)]}
-    return [job for job in jobs if job.id in chosen or (job.statuses and job.is_active)]
+    ranks: dict[str, int] = {JobState.QUEUED: 1, JobState.FINISHED: 2, JobState.STOPPED: 2}
+    running = {run.id for run in runs if run.is_active and run.state != JobState.QUEUED}
+    ranked = sorted(runs, key=lambda run: (run.id not in running, ranks.get(run.state, 0)))
+    chosen = running | {run.id for run in ranked[: max(count, 0)]}
+    return [run for run in runs if run.id in chosen]
 
 
-def best_line(sweep: Sweep, ranking: Ranking) -> str:
+def best_line(sweep: RunGroup, ranking: Ranking) -> str:
     """Return a sentence that names the best finished line, after a space, if there are several to compare."""
     metric = ranking.metric
     finished = [
         (number, float(score[metric]))
         for number, score in ranking.scores.items()
-        if metric in score and sweep.lines[number].label == JobState.FINISHED
+        if metric in score and sweep.lines[number].state == JobState.FINISHED
     ]
     if len(finished) < 2 or not math.isfinite(finished[0][1]):
         return ""
     number, value = finished[0]
     extreme = "highest" if ranking.descending else "lowest"
     label = "eval loss" if metric in EVALUATION_LOSSES else metric
-    models = {line: best_model(sweep.lines[line]) for line, _ in finished}
+    models = {line: sweep.lines[line].best for line, _ in finished}
     best_steps = {line: best.step for line, best in models.items() if best and metric in best.metrics}
     if not best_steps:
         label = f"last {label}"
@@ -116,7 +115,7 @@ def width_limit() -> float:
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
 
 
-def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> None:
+def _print_table(columns: Mapping[str, Callable[[T], str]], rows: list[T], overflowing: str = "") -> None:
     """Leave out empty columns. On a narrow terminal, the last column, ``overflowing``, gets its own lines."""
     cells = {title: [title, *(printable(cell(row)) for row in rows)] for title, cell in columns.items()}
     cells = {title: column for title, column in cells.items() if set(column[1:]) - {EMPTY}}
@@ -137,53 +136,44 @@ def _print_table(columns: Columns, rows: list[Row], overflowing: str = "") -> No
     sys.stdout.flush()
 
 
-def note_for(row: Row) -> str:
-    """Return a long reason, or why a job has failed or was stopped."""
-    if len(row["reason"]) > REASON_CHARS:
-        return limits.clip(row["reason"], NOTE_CHARS)
-    parts = dict.fromkeys(filter(None, [end_detail(row), row["error"]]))
+def note_for(run: Run) -> str:
+    """Return a long reason, or why a run has failed or was stopped."""
+    if 0 < len(run.reason) <= REASON_CHARS and not run.error:
+        return ""
+    parts = dict.fromkeys(filter(None, [run.detail, run.error]))
     return " ".join(limits.clip(part, NOTE_CHARS) for part in parts)
 
 
-def end_detail(row: Row) -> str:
-    """Return why a worker has failed or stopped a job, unless that only repeats the exit code."""
-    if row["state"] not in (JobState.FAILED, JobState.STOPPED):
-        return ""
-    ended = [machine for machine in row["machines"] if machine["state"] == row["state"]]
-    details = [machine["detail"] for machine in ended if machine["detail"] != exit_text(machine["exit_code"])]
-    return next(filter(None, details), "")
-
-
-def job_columns(notes: list[str]) -> Columns:
-    def machines(row: Row) -> str:
-        implied = row["state"] if len(row["machines"]) == 1 else ""
-        cells = [_machine_cell(machine, implied) for machine in row["machines"]]
-        text = note_for(row)
+def job_columns(notes: list[str]) -> Mapping[str, Callable[[Run], str]]:
+    def machines(run: Run) -> str:
+        implied = run.state if len(run.machines) == 1 else ""
+        cells = [_machine_cell(machine, implied) for machine in run.machines]
+        if run.source is not Source.WORKERS:
+            cells += run.members
+        text = note_for(run)
         if text in notes:
             cells.append(f"see note {notes.index(text) + 1}")
-        elif row["reason"] and not text:
-            return str(row["reason"])
+        elif run.reason and not text:
+            return run.reason
         return ", ".join(cells) or EMPTY
 
-    def evaluation_loss(row: Row) -> str:
-        metrics = row["metrics"] | (row["best"]["metrics"] if row["best"] else {})
-        return format_metric(next((metrics[name] for name in EVALUATION_LOSSES if name in metrics), None))
+    def evaluation_loss(run: Run) -> str:
+        scores = run.scores
+        return format_metric(next((scores[name] for name in EVALUATION_LOSSES if name in scores), None))
 
     return {
-        "job": lambda row: row["name"],
-        "state": lambda row: row["state"],
-        "attempt": lambda row: (
-            f"{row['attempt']} of {row['retries'] + 1}" if (row["attempt"] or 0) > 1 else EMPTY
-        ),
-        "results": lambda row: EMPTY if row["results"] == Results.NONE else row["results"],
-        "launched": lambda row: f"{format_duration(max(1.0, time.time() - row['created_at']))} ago",
-        "owner": lambda row: row["launcher"],
-        "duration": lambda row: format_duration(row["duration_s"]),
-        "step": lambda row: EMPTY if row["step"] is None else str(row["step"]),
-        "loss": lambda row: format_metric(row["loss"]),
+        "job": lambda run: run.name,
+        "state": lambda run: run.state,
+        "attempt": lambda run: f"{run.attempt} of {run.retries + 1}" if (run.attempt or 0) > 1 else EMPTY,
+        "results": lambda run: EMPTY if run.results is Results.NONE else run.results.value,
+        "launched": lambda run: f"{format_duration(max(1.0, time.time() - run.created_at))} ago",
+        "owner": lambda run: "(local)" if run.source is Source.LOCAL else run.launcher or EMPTY,
+        "duration": lambda run: format_duration(run.duration_s),
+        "step": lambda run: EMPTY if run.step is None else str(run.step),
+        "loss": lambda run: format_metric(run.loss),
         "eval loss": evaluation_loss,
         "machines": machines,
-        "arguments": lambda row: shell_command(row["arguments"]) if row["arguments"] else EMPTY,
+        "arguments": lambda run: shell_command(run.arguments) if run.arguments else EMPTY,
     }
 
 
@@ -191,16 +181,16 @@ def format_metric(value: float | str | None) -> str:
     return EMPTY if value is None else f"{float(value):#.4g}".rstrip(".")
 
 
-def _machine_cell(machine: Row, implied_state: str) -> str:
-    details = [machine["state"]] if machine["state"] != implied_state else []
-    if machine["state"] == JobState.FAILED and machine["exit_code"]:
-        details.append(f"exit code {machine['exit_code']}")
-    return f"{machine['name']} ({', '.join(details)})" if details else str(machine["name"])
+def _machine_cell(machine: WorkerPart, implied_state: str) -> str:
+    details = [machine.state] if machine.state != implied_state else []
+    if machine.state == JobState.FAILED and machine.exit_code:
+        details.append(f"exit code {machine.exit_code}")
+    return f"{machine.name} ({', '.join(details)})" if details else machine.name
 
 
 def print_workers(machines: list[Row], *, has_table: bool) -> None:
     rows = [row for row in machines if row["state"] != Cause.NO_WORKER.value]
-    columns: Columns = {
+    columns: dict[str, Callable[[Row], str]] = {
         "worker": lambda row: row["name"],
         "state": _use,
         "devices": describe_devices,

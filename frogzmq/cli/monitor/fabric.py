@@ -15,7 +15,7 @@ from typing import Any
 
 from frogzmq.fabric.core.connections.sites import number_sites
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.metrics import LOSS
+from frogzmq.fabric.wire.metrics import LOSS, Departure, merge_departures
 from frogzmq.fabric.wire.reports import (
     CurveReport,
     GroupReport,
@@ -109,17 +109,24 @@ class FabricState:
         }
 
     @property
-    def is_complete(self) -> bool:
-        """Whether every machine that is believed to be alive has reported.
-
-        A machine with process groups must have reported twice, because rates need two samples. A first
-        report is recognized by ``load.cpu`` being None.
-        """
+    def _expected(self) -> list[MachineState | None]:
+        """The machines that are believed to be alive, with None for each that has not reported."""
         alive = [peer for peer, link in self._links.items() if link.state in ("up", "alive")]
-        reported = [self._machines.get(peer) for peer in (self.local_peer, *alive)]
+        return [self._machines.get(peer) for peer in (self.local_peer, *alive)]
+
+    @property
+    def has_all_reports(self) -> bool:
+        return all(self._expected)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all machines have reported, and those with process groups twice, as rates need that.
+
+        A first report is recognized by ``load.cpu`` being None.
+        """
         return all(
             machine and (machine.report.load.cpu is not None or not machine.report.groups)
-            for machine in reported
+            for machine in self._expected
         )
 
     def overview(self) -> Row:
@@ -341,8 +348,12 @@ def _training_fields(processes: list[Row]) -> Row:
     warnings += [f"{_process_name(row)}: {row['advice']}" for row in processes if row["advice"]]
     if not math.isfinite(float(latest.get(LOSS, 0.0))):
         warnings.insert(0, f"The loss is {latest[LOSS]}.")
+    teams = [team for row in processes if (team := row.pop("team"))]
+    departures = [Departure.model_validate(departure) for team in teams for departure in team["departures"]]
     speedup = max((row["speedup"] for row in processes if row["state"] == "training"), default=0)
     return {
+        "run_id": max(teams, key=lambda team: team["elapsed_s"])["run_id"] if teams else "",
+        "departures": [departure.model_dump() for departure in merge_departures(departures)],
         "epoch": furthest["epoch"],
         "total_steps": furthest["total_steps"],
         "loss": latest.pop(LOSS, None),

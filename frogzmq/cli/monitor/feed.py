@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from frogzmq.cli.monitor.fabric import FabricState
 from frogzmq.fabric.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
 
 FIRST_REPORTS_TIMEOUT_S = 3.0  # how long to wait for every machine's first reports
+BRIEF_WAIT_S = 1.0
 
 
 class FabricFeed:
@@ -48,10 +50,17 @@ class FabricFeed:
 
         This returns immediately if the local peer does not publish, for example because it is not running.
         """
+        return self._read_until(lambda state: state.is_complete, FIRST_REPORTS_TIMEOUT_S)
+
+    def read_first_reports(self, timeout_s: float = BRIEF_WAIT_S) -> FabricState:
+        """Like ``read_until_complete``, but wait only briefly, and not for the rates."""
+        return self._read_until(lambda state: state.has_all_reports, timeout_s)
+
+    def _read_until(self, is_enough: Callable[[FabricState], bool], timeout_s: float) -> FabricState:
         if not (self._directory / PUB_SOCKET).exists():
             return self.read()
-        deadline = time.monotonic() + FIRST_REPORTS_TIMEOUT_S
-        while not self.read().is_complete and time.monotonic() < deadline:
+        deadline = time.monotonic() + timeout_s
+        while not is_enough(self.read()) and time.monotonic() < deadline:
             self._subscriber.socket.poll(100)
         return self.state
 

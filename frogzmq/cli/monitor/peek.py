@@ -16,9 +16,13 @@ from rich.text import Text
 
 from frogzmq.cli.formatting import Columns, Row, table
 from frogzmq.cli.monitor.details import render
-from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details
+from frogzmq.cli.monitor.fabric import FabricState
+from frogzmq.cli.monitor.relevance import shown_runs, unreported_runs
+from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details, draw_runs
+from frogzmq.cli.runs.model import Run
 from frogzmq.fabric.client.peer_query import PeerQuery
 from frogzmq.fabric.core.collectives.receipts import Difference, first_difference
+from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fleet.commands import console
 
 # ----------------------------------------------------------------------------------------------------
@@ -94,6 +98,7 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
 SNAPSHOT_TOPICS = ("group", "peer", "member", "job", "counters")
 # a healthy peer publishes every second; after this much silence it is queried directly
 PUBLISH_TIMEOUT_S = 3.0
+RECENT_RUNS = 20
 
 
 class LiveSnapshot:
@@ -147,14 +152,36 @@ class LiveSnapshot:
             self._subscriber.close()
 
 
+def _with_runs(overview: Row, runs: Sequence[Run]) -> Row:
+    """Add the runs, and as ``worker_jobs`` those that workers are running but no peer reports."""
+    worker_jobs = [
+        {
+            "name": run.name,
+            "state": run.state,
+            "machines": run.members,
+            "step": run.step,
+            "metrics": run.scores,
+        }
+        for run in unreported_runs(runs, overview)
+        if run.machines
+    ]
+    return {**overview, "runs": [run.model_dump() for run in runs], "worker_jobs": worker_jobs}
+
+
 def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> None:
     """Show all machines until the user quits or the peer of ``directory`` exits.
 
     The state is printed only once if ``once`` is set, or if text is requested and there is no terminal.
     """
     from frogzmq.cli.monitor.feed import FabricFeed
-    from frogzmq.cli.monitor.worker_jobs import WorkerJobs
+    from frogzmq.cli.runs.feed import RunFeed
 
+    run_feed = RunFeed(directory)
+    if not (as_json or is_listening(directory)):  # the error below says how to see the machines
+        for line in draw_runs(
+            shown_runs(run_feed.runs(FabricState().overview()), RECENT_RUNS), console().width
+        ):
+            console().print(line)
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
         is_interactive = not (once or as_json) and sys.stdout.isatty() and sys.stdin.isatty()
         if is_interactive and not console().is_dumb_terminal:
@@ -167,20 +194,22 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
         # Take the snapshot first, because a short job may end during the wait for other machines' reports.
         snapshot = peer.snapshot()
         overview = feed.read_until_complete().overview()
-        worker_jobs = WorkerJobs(directory)
-        worker_jobs.refresh()
-        overview = worker_jobs.add_to(overview)
+        run_feed.survey_once()
+        runs = shown_runs(run_feed.runs(overview), RECENT_RUNS)
         if not as_json:
             out = console()
             choice = ViewChoice()
-            out.print(draw(overview, choice, out.width), draw_details(overview, choice), "", render(snapshot))
+            first_screen = draw(overview, choice, out.width, runs)
+            out.print(first_screen, draw_details(overview, choice), "", render(snapshot))
         elif once:
-            print(json.dumps(snapshot | {"overview": overview}, indent=2))
+            print(json.dumps(snapshot | {"overview": _with_runs(overview, runs)}, indent=2))
         else:
             with closing(LiveSnapshot(peer)) as live:
                 while True:
-                    overview = worker_jobs.add_to(feed.read().overview())
-                    print(json.dumps(live.state | {"overview": overview}), flush=True)
+                    overview = feed.read().overview()
+                    run_feed.keep_current()
+                    runs = shown_runs(run_feed.runs(overview), RECENT_RUNS)
+                    print(json.dumps(live.state | {"overview": _with_runs(overview, runs)}), flush=True)
                     # Read the feed at least once a second, because a report is timestamped when it is read.
                     for _ in range(slices := math.ceil(interval_s)):
                         live.pause(interval_s / slices)

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.monitor.fabric import NOT_CALLED, is_overdue
+from frogzmq.cli.runs.model import Run
+from frogzmq.fabric.wire.launch import JobState
+from frogzmq.fabric.wire.metrics import Departure
+from frogzmq.fabric.wire.reports import printable
 from frogzmq.integrations.names import INTERNAL_METRICS
 
 UNTIMED_STEP_S = 60.0  # how long members may wait for each other while a team's step time is unknown
@@ -28,10 +34,19 @@ def shown_waits(job: Row, overview: Row) -> list[Row]:
     return [wait for wait in overview["waiting"] if wait["job"] == job["name"] and not is_computing(wait)]
 
 
-def for_page(overview: Row) -> Row:
-    """Add the key ``shown`` to each job."""
-    jobs = [
-        {**job, "shown": {"metrics": list(shown_metrics(job).items()), "waits": shown_waits(job, overview)}}
-        for job in overview["jobs"]
-    ]
-    return {**overview, "jobs": jobs}
+def describe_departure(departure: Departure) -> str:
+    verb = "was lost" if departure.was_lost else "left"
+    return printable(f"{departure.member} {verb} at step {departure.step}.")
+
+
+def unreported_runs(runs: Sequence[Run], overview: Row) -> list[Run]:
+    """Return the active runs that no peer reports, such as queued ones and scripts without a team."""
+    reported = {job["name"] for job in overview["jobs"]}
+    return [run for run in runs if run.is_active and reported.isdisjoint(run.jobs)]
+
+
+def shown_runs(runs: Sequence[Run], count: int) -> list[Run]:
+    """Return all runs that have started and not ended, and the ``count`` newest of the others."""
+    others = [run.id for run in runs if not run.is_active or run.state == JobState.QUEUED]
+    hidden = set(others[count:])
+    return [run for run in runs if run.id not in hidden]

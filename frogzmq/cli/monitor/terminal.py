@@ -13,11 +13,13 @@ from textual.widgets import Footer, Static
 
 from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.feed import FabricFeed
+from frogzmq.cli.monitor.relevance import shown_runs
 from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw, draw_details
-from frogzmq.cli.monitor.worker_jobs import WorkerJobs
+from frogzmq.cli.runs.feed import RunFeed
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client.peer_query import PeerQuery
 
+RECENT_RUNS = 5
 HELP = """\
 Keys
   arrows, PgUp, PgDn, Home, End   Scroll
@@ -67,7 +69,7 @@ class PeekApp(App[FrogError]):
         super().__init__()
         self._peer = peer
         self._feed = feed
-        self._worker_jobs = WorkerJobs(peer.directory)
+        self._runs = RunFeed(peer.directory)
         self._interval_s = interval_s
         self._choice = ViewChoice()
         self._page = ""  # "details", "help", or empty for the overview
@@ -96,8 +98,10 @@ class PeekApp(App[FrogError]):
             return Group(draw_details(self._feed.read().overview(), self._choice), "", local_peer)
         if self._page == "help":
             return Text(HELP)
-        overview = self._worker_jobs.add_to(self._feed.read().overview())
-        return draw(overview, self._choice, self.size.width - 1)
+        overview = self._feed.read().overview()
+        self._runs.keep_current()
+        runs = shown_runs(self._runs.runs(overview), RECENT_RUNS)
+        return draw(overview, self._choice, self.size.width - 1, runs)
 
     def action_page(self, page: str = "") -> None:
         self._page = "" if page == self._page else page

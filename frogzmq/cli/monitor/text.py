@@ -5,7 +5,7 @@ The functions here do no I/O. The layout fits 80 columns and uses more if they a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
@@ -19,11 +19,16 @@ from frogzmq.base.text import format_bytes, format_duration, inflect, plural
 from frogzmq.cli.formatting import Columns, Row, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
-from frogzmq.cli.monitor.relevance import shown_metrics, shown_waits
+from frogzmq.cli.monitor.relevance import describe_departure, shown_metrics, shown_waits, unreported_runs
+from frogzmq.cli.runs.model import Run
+from frogzmq.fabric.wire.metrics import Departure
+from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.remote.names import join_names
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6
 MAX_EVENTS = 20
+MAX_DEPARTURES = 2
 SORT_KEYS: dict[str, Callable[[Row], Any]] = {
     "name": lambda row: row["name"],
     "CPU": lambda row: -(row.get("cpu") or 0),
@@ -33,6 +38,7 @@ SORT_KEYS: dict[str, Callable[[Row], Any]] = {
     "RTT": lambda row: -(row.get("rtt_s") or 0),
 }
 EVENT_STYLES = {"lost": "red", "failed": "red", "slow": "yellow", "joined": "green"}
+RUN_STYLES = {"failed": "red", "finished": "green"}
 
 
 @dataclass
@@ -47,8 +53,8 @@ class ViewChoice:
     peer: str = ""
 
 
-def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
-    """Render the first screen for a terminal of ``width`` columns: jobs, members, machines and events.
+def draw(overview: Row, choice: ViewChoice, width: int, runs: Sequence[Run] = ()) -> RenderableType:
+    """Render the first screen for a terminal of ``width`` columns: jobs, members, machines, runs and events.
 
     If the user has selected a machine, its links and the operations that it has observed are included.
     """
@@ -63,8 +69,8 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     if jobs and jobs[0]["name"] == choice.job:
         machines = [row for row in machines if row["peer"] in jobs[0]["peers"]]
     else:
-        blocks += [line for job in overview.get("worker_jobs", ()) for line in _worker_job(job, width)]
-    blocks = blocks or [Text("No job is reporting. To list the jobs on workers, run `frogzmq jobs`.", "dim")]
+        blocks += draw_runs(unreported_runs(runs, overview), width)
+    blocks = blocks or [Text("No job is running. Start one with `frogzmq run SCRIPT`.", "dim")]
     for job in jobs:
         if job["members"] and selected is None:
             members = [row for row in job["processes"] if row["member"]]
@@ -76,6 +82,8 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     ]
     if selected is not None:
         blocks += [_title(f"Links of {selected['name']}"), *_links(selected), draw_details(overview, choice)]
+    elif ended := [run for run in runs if not run.is_active]:
+        blocks += [_title("Recent runs"), *draw_runs(ended, width)]
     events = [event for event in overview["events"] if selected is None or event["peer"] == choice.peer]
     return Group(*blocks, _title("Events (latest first)"), *map(event_line, reversed(events[-MAX_EVENTS:])))
 
@@ -133,16 +141,26 @@ def _training(job: Row, width: int) -> Iterator[Text]:
     values = [Text.assemble(f"{name} ", (_metric_text(value), "bold")) for name, value in metrics.items()]
     if values:
         yield from _wrap([Text("  ") + values[0], *values[1:]], width)
+    for departure in job["departures"][-MAX_DEPARTURES:]:
+        yield Text(f"  {describe_departure(Departure.model_validate(departure))}", "yellow")
     for warning in job["warnings"]:
         yield Text(f"  {warning}", "yellow")
 
 
-def _worker_job(job: Row, width: int) -> Iterator[Text]:
-    machines = ", ".join(job["machines"])
-    heading = Text.assemble((f"job {job['name']}", "bold"), f": {job['state']} on {machines}")
-    facts = [] if job["step"] is None else [f"step {job['step']}"]
-    facts += [f"{name} {_metric_text(value)}" for name, value in job["metrics"].items()]
-    return _wrap([heading, *map(Text, facts)], width)
+def draw_runs(runs: Sequence[Run], width: int) -> Iterator[Text]:
+    """Yield a line for each run, and another if there is a reason for its state."""
+    for run in runs:
+        state = run.state + (f" (last known: {run.last_known_state})" if run.last_known_state else "")
+        heading = Text.assemble(
+            (printable(f"job {run.name}"), "bold"), ": ", (state, RUN_STYLES.get(state, ""))
+        )
+        facts = [] if run.step is None else [f"step {run.step}"]
+        facts += [f"{name} {_metric_text(value)}" for name, value in sorted(run.scores.items())]
+        if run.members:
+            heading.append(printable(f" on {join_names(run.members)}"))
+        yield from _wrap([heading, *(Text(printable(fact)) for fact in facts)], width)
+        if explanation := " ".join(filter(None, [run.detail, run.error])):
+            yield Text(f"  {printable(explanation)}", "dim")
 
 
 def _metric_text(value: float | str) -> str:

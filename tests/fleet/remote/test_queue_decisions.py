@@ -3,10 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
-from support.workers.launches import A, B, C, status
+from support.workers.launches import A, B, C, as_runs, status
 
 from frogzmq.cli import options
 from frogzmq.cli.jobs import tables
+from frogzmq.cli.runs.model import group_sweeps
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.fabric.wire import launch
 from frogzmq.fabric.wire.launch import Device, JobState, Results, SweepLine, WorkerStatus
@@ -113,7 +114,7 @@ def test_the_table_shortens_a_long_sweep_and_names_its_best_line(capsys):
         line(n, FINISHED, metrics={"loss": 0.1 * n, "eval_loss": losses.get(n, 1.0)}) for n in range(1, 99)
     ]
     jobs += [line(99, FAILED, metrics={"eval_loss": 0.0}), line(100, RUNNING)]
-    tables.print_jobs(list_launches(list_jobs({B: worker(*jobs)})), everything=False)
+    tables.print_jobs(group_sweeps(as_runs(list_jobs({B: worker(*jobs)}))), everything=False)
     text = capsys.readouterr().out
     shown = [row.split("-")[0] for row in text.splitlines() if row.startswith("rates.txt:")]
     assert (len(shown), shown[-2:]) == (tables.SHOWN_LINES, ["rates.txt:99", "rates.txt:100"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import pty
 import re
@@ -15,11 +16,16 @@ import termios
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pyte
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
+from support.peers.processes import ROOT
 from support.running.waiting import DEADLINE_S, wait_until
+
+from frogzmq.cli.monitor.tokens import METRICS_TOKEN_FILE, metrics_token
+from frogzmq.fabric.config import state_dir
 
 PEEK = [sys.executable, "-m", "frogzmq", "peek", "--runtime-dir"]
 
@@ -110,15 +116,40 @@ class Terminal:
         os.close(self._fd)
 
 
+class Dashboard:
+    """A running ``frogzmq peek --web``. ``address`` is the one that it has printed, with the token."""
+
+    def __init__(self, process, runtime_dir):
+        self.process = process
+        self.address = process.stdout.readline().strip()
+        self.root, _, self.token = self.address.partition("?token=")
+        self.host = self.root.split("/")[2]
+        self._runtime_dir = runtime_dir
+
+    def get(self, path, token):
+        request = Request(self.root + path, headers={"Authorization": f"Bearer {token}"})
+        with build_opener(ProxyHandler({})).open(request, timeout=DEADLINE_S) as response:
+            return response.read().decode()
+
+    def state(self, query=""):
+        return json.loads(self.get(f"state?{query}", self.token), parse_constant=pytest.fail)
+
+    def metrics(self):
+        return self.get("metrics", metrics_token(self._runtime_dir))
+
+    def prometheus_config(self):
+        """Return the settings in ``peers/monitoring``, with this server's port and its token's file."""
+        config = (ROOT / "peers/monitoring/prometheus.yml").read_text()
+        token_file = os.fspath(state_dir(self._runtime_dir) / METRICS_TOKEN_FILE)
+        return config.replace("127.0.0.1:29660", self.host).replace("/run/secrets/metrics_token", token_file)
+
+
 @contextmanager
-def web_dashboard(runtime_dir: Path, *arguments: str) -> Iterator[str]:
-    """Run ``frogzmq peek --web`` and yield its URL."""
-    with subprocess.Popen(
-        [*PEEK, runtime_dir, "--web", "--port", "0", *arguments], stdout=subprocess.PIPE, text=True
-    ) as server:
+def web_dashboard(runtime_dir: Path, *arguments: str, env=None) -> Iterator[Dashboard]:
+    command = [*PEEK, runtime_dir, "--web", "--port", "0", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as server:
         try:
-            assert server.stdout is not None
-            yield server.stdout.readline().split()[0]
+            yield Dashboard(server, runtime_dir)
         finally:
             server.kill()
 
@@ -130,5 +161,11 @@ def browser_page() -> Iterator[Page]:
         loopback_only = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", loopback_only])
         expect.set_options(timeout=40_000)
-        yield browser.new_page(viewport={"width": 1060, "height": 800}, locale="en-GB")
+        page = browser.new_page(viewport={"width": 1060, "height": 800}, locale="en-GB")
+        errors = []
+        page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
+        # Chromium logs each request that fails, which some tests cause.
+        page.on("console", lambda line: "Failed to load" in line.text or errors.append(line.text))
+        yield page
         browser.close()
+        assert not errors, errors

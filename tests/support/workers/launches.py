@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import Any
 
+from frogzmq.cli.runs.on_workers import worker_runs
 from frogzmq.fabric.wire.launch import JobState, JobStatus
+from frogzmq.fleet.remote.launcher.history import History
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.machines import Absence, Machine
 from frogzmq.fleet.remote.launcher.outcome import outcome_of
@@ -25,6 +28,10 @@ def status(state: JobState, **fields: Any) -> JobStatus:
         "workers": [A.peer, B.peer, C.peer],
     }
     return JobStatus(state=state, **(defaults | fields))
+
+
+def as_runs(jobs):
+    return worker_runs(jobs, History(Path("no history")))
 
 
 class SupervisedJob:
