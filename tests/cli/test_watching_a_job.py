@@ -80,7 +80,7 @@ def running_job(layout: str, example: str, arguments: list[list[str]]) -> Iterat
             env = common_environment(job.lab) | {"FROGZMQ_RUNTIME_DIR": str(job.runtime_dirs[host])}
             env |= {"RANK": str(host), "WORLD_SIZE": "4", "TORCHELASTIC_RUN_ID": example}
             process = stack.enter_context(
-                subprocess.Popen(job.lab.command(host, [sys.executable, *arguments]), env=env)
+                subprocess.Popen(job.lab.command(host, [sys.executable, *arguments]), env=env, cwd=ROOT)
             )
             stack.callback(process.kill)
             return process
@@ -94,7 +94,7 @@ def running_job(layout: str, example: str, arguments: list[list[str]]) -> Iterat
         for host in range(4):
             stack.callback(remove_stale_arena, arena_directories(job.runtime_dirs[host])[0], 1.0)
             start(host, "-m", "frogzmq", "peer")
-            job.ranks.append(start(host, ROOT / "examples" / example, *arguments[host]))
+            job.ranks.append(start(host, f"examples/{example}", *arguments[host]))
         wait_until((job.runtime_dirs[0] / "pub.sock").exists)
         with closing(Terminal(job.runtime_dirs[0])) as terminal:
             terminal.wait_for(r"step \d\d", 150)
@@ -129,7 +129,7 @@ def screenshot_runs(team: Job, page: Page) -> None:
     (project / "train.py").write_text(FAILING_SCRIPT)
     command = [sys.executable, "-m", "frogzmq", "run", "train.py", "--lr", "0.5"]
     assert subprocess.run(team.lab.command(0, command), env=env, cwd=project, check=False).returncode == 1
-    expect(page.locator(".card h2")).to_have_text("train.py failed")
+    expect(page.locator(".card h2")).to_have_text(["train.py failed"])
     page.screenshot(path=PICTURES / "failed.png", clip=page.locator(".card").bounding_box())
     page.locator("#runs").get_by_role("link", name="team.py").click()
     expect(page.locator(".card h2")).to_have_text("team.py finished")

@@ -119,19 +119,19 @@ class PageServer(ThreadingTCPServer):
         self.tokens = tokens
         self.latest = LatestOverview(directory)
         self._directory = directory
-        self._runs = RunFeed(directory)
+        self.runs = RunFeed(directory)
         self._connection_slots = threading.Semaphore(MAX_CONNECTIONS)
         super().__init__((bind, port), PageRequest)
 
     def page_state(self, query: str) -> Row:
-        self._runs.keep_current()
+        self.runs.keep_current()
         overview = self.latest.get(for_page=True)
         if overview["peer"] == "none":
             events = []
             with suppress(OSError):
                 events = [entry.model_dump() for entry in read_log(state_dir(self._directory), SHOWN_EVENTS)]
             overview = FabricState().overview() | {"curves": [], "peer": "none", "events": events}
-        return PageState(self._runs, overview, Selection.parse(query)).describe()
+        return PageState(self.runs, overview, Selection.parse(query)).describe()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         return self._connection_slots.acquire(blocking=False)
@@ -238,5 +238,6 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str], to
     with server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         with suppress(KeyboardInterrupt):
+            server.runs.runs(FabricState().overview())  # reads a long history before the page is opened
             server.latest.follow()
         server.shutdown()
