@@ -15,7 +15,7 @@ from support.running.waiting import DEADLINE_S, wait_until
 from support.workers.real_workers import Cluster
 
 from frogzmq.fabric.client.job_metrics import read_metrics
-from frogzmq.fabric.client.run_records import record_directories
+from frogzmq.fabric.client.run_records import LEFT_EARLY, record_directories
 from frogzmq.fabric.runtime.directories import is_listening
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
@@ -39,6 +39,9 @@ try:
         time.sleep(0.05)
         if os.path.exists("end"):
             team.stop()
+except ValueError:
+    if "CATCH" not in os.environ:
+        raise
 finally:
     team.leave()
 """
@@ -109,6 +112,15 @@ def test_a_team_that_raises_has_failed_and_a_resume_continues_its_curve(tmp_path
             card = card_of(dashboard)
             assert has_all_steps(card["steps"])
             assert card["steps"][-1] == card["step"]
+
+
+@pytest.mark.parametrize("launcher", [[], ["-m", "frogzmq", "run"]], ids=["python", "frogzmq run"])
+def test_a_script_that_catches_its_loops_exception_gets_a_note(tmp_path, start, launcher):
+    with Cluster(tmp_path, "laptop") as cluster:
+        [laptop] = cluster.machines
+        assert start(laptop, *launcher, FAIL_AT="2", CATCH="1").wait(DEADLINE_S) == 0
+        [run] = json.loads(laptop.frogzmq("jobs", "train.py", "--json"))["other_runs"]
+        assert (run["state"], run["reason"]) == ("finished", LEFT_EARLY)
 
 
 def test_the_curve_outlives_the_oldest_machine_and_a_restart_of_the_peer(tmp_path, start):

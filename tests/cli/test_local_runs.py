@@ -53,6 +53,17 @@ def test_a_resume_replaces_the_outcome_and_the_steps_that_it_repeats(tmp_path, j
     assert [mean for _, mean, _ in points] == [2.0, 2.0, 2.0, 1.0, 1.0]
 
 
+def test_the_exception_of_a_member_is_shown_although_the_team_goes_on(tmp_path):
+    crashed, _ = member(tmp_path, [3]), member(tmp_path, [9])
+    crashed.end(JobState.FAILED, error="KeyError: 7")
+    [run] = local_runs(tmp_path)
+    assert (run.state, run.error, run.reason) == (
+        "running",
+        "",
+        "One of its members has failed with KeyError: 7",
+    )
+
+
 def test_a_process_that_is_gone_has_failed_even_if_another_has_its_pid(tmp_path):
     path = member(tmp_path, [1]).directory / run_records.FILE_NAME
     assert [run.state for run in local_runs(tmp_path)] == ["running"]

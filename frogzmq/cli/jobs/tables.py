@@ -138,7 +138,7 @@ def _print_table(columns: Mapping[str, Callable[[T], str]], rows: list[T], overf
 
 def note_for(run: Run) -> str:
     """Return a long reason, or why a run has failed or was stopped."""
-    if 0 < len(run.reason) <= REASON_CHARS and not run.error:
+    if 0 < len(run.reason) <= REASON_CHARS and run.source is Source.WORKERS:
         return ""
     parts = dict.fromkeys(filter(None, [run.detail, run.error]))
     return " ".join(limits.clip(part, NOTE_CHARS) for part in parts)

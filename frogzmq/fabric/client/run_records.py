@@ -28,6 +28,7 @@ FILE_NAME = "record.json"
 MAX_RECORDS = 500
 MAX_ARGUMENTS = 200
 TEXT_CHARS = 1000  # of an argument or an exception
+LEFT_EARLY = "It left its training loop before the end, as after a signal, `break` or a caught exception."
 
 
 class RunRecord(BaseModel):

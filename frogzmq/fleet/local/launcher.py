@@ -31,7 +31,7 @@ from frogzmq.fabric.client import recipes
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.client.jobs import qualify_job_name, validate_job_name
 from frogzmq.fabric.client.launches import LaunchInfo
-from frogzmq.fabric.client.run_records import OpenRecord
+from frogzmq.fabric.client.run_records import LEFT_EARLY, OpenRecord
 from frogzmq.fabric.client.script import (
     command_digest,
     configuration_digests,
@@ -149,6 +149,8 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
             _record_ending(record, Ending(EXIT_ERROR, str(error)))
             raise
         exit_code = trainings.conclude(ending.exit_code, for_worker=spec.for_worker)
+        if not exit_code and trainings.has_left_early():
+            ending = Ending(0, LEFT_EARLY)
         _record_ending(record, ending._replace(exit_code=exit_code))
         return exit_code
 
@@ -162,7 +164,7 @@ def _record_ending(record: OpenRecord | None, ending: Ending) -> None:
     if record is None:
         return
     if ending.exit_code == 0:
-        record.end(JobState.FINISHED)
+        record.end(JobState.FINISHED, ending.detail)
     elif ending.exit_code == EXIT_INTERRUPTED:
         record.end(JobState.STOPPED, "It was interrupted, or stopped with `frogzmq stop`.")
     else:

@@ -17,6 +17,7 @@ from frogzmq.fabric.client.launches import (
     journal_path,
     read_journal,
     read_journals,
+    read_report,
 )
 from frogzmq.fabric.config import LAUNCH_VARIABLE
 from frogzmq.fabric.store.checkpoints import CHECKPOINT_DIRECTORY, CheckpointFiles
@@ -67,6 +68,11 @@ class Trainings:
     def was_refused(self, local_rank: int) -> bool:
         """Return whether this process needs ``--new`` or ``--resume``, so that a restart would not help."""
         return any(entry.report.refusal for entry in read_journal(journal_path(self._directory, local_rank)))
+
+    def has_left_early(self) -> bool:
+        """Return whether no process has reached the end of the last loop."""
+        report = read_report(self._directory)
+        return report is not None and report.state is LoopState.LEFT
 
     def conclude(self, exit_code: int, *, for_worker: bool) -> int:
         """Record whether the program has ended well, print the last lines, and return the launcher's code."""

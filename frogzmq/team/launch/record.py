@@ -7,7 +7,7 @@ import sys
 from pathlib import PurePath
 
 from frogzmq.fabric.client.progress import progress
-from frogzmq.fabric.client.run_records import OpenRecord
+from frogzmq.fabric.client.run_records import LEFT_EARLY, OpenRecord
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fabric.wire.runs import LoopState
 from frogzmq.team.launch.exits import has_failed, is_interactive
@@ -17,7 +17,7 @@ from frogzmq.team.launch.process import command_line
 _OUTCOMES = {
     LoopState.ENDED: (JobState.FINISHED, ""),
     LoopState.PAUSED: (JobState.STOPPED, "It was stopped with `frogzmq stop`."),
-    LoopState.LEFT: (JobState.STOPPED, "It left its loop early, as after a signal, a break or an exception."),
+    LoopState.LEFT: (JobState.STOPPED, LEFT_EARLY),
 }
 
 
@@ -49,7 +49,7 @@ class MemberRecord:
         elif self._state is not LoopState.PAUSED and has_failed():
             self._record.end(JobState.FAILED, "The script exited with a code other than 0.")
         elif self._state is not LoopState.PAUSED:
-            self._record.end(JobState.FINISHED)
+            self._record.end(JobState.FINISHED, LEFT_EARLY if self._state is LoopState.LEFT else "")
 
 
 @atexit.register

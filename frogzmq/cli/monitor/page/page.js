@@ -47,7 +47,7 @@ async function update() {
   if (signal.aborted) return;
   if (!isPaused && !document.hidden) timer = setTimeout(update, INTERVAL_MS);
   if (state === undefined) return showStatus("bad", "Disconnected from frogzmq peek --web. Trying again.", false);
-  if (state === null) return showStatus("bad", "This page needs a token.", false);
+  if (state === null) return showStatus("bad", "The token is missing or no longer valid.", false);
   updatedAt = Date.now();
   drawRuns(state);
   drawMachines(state.overview);

@@ -64,6 +64,7 @@ function facts(run) {
   return h("dl", {}, found.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 }
 
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 const warning = (text) => h("p", { class: "warn" }, text);
 const problems = (job) => [
   job.processes.every((process) => process.state === "waiting") ? warning("It is waiting for more machines.") : [],
@@ -88,7 +89,7 @@ function card(run) {
     note(`${run.name === run.title ? "" : `${run.name}, `}launched ${clock.format(run.created_at * 1000)}${where}`),
     run.command ? h("p", {}, h("code", {}, run.command)) : [],
     run.error ? h("p", { class: "alert" }, run.error) : [],
-    [run.detail, run.advice].filter(Boolean).map((text) => h("p", {}, text)),
+    [run.detail, run.advice].filter(Boolean).map((text) => h("p", {}, withCode(text))),
     run.log_command ? h("p", {}, "For its output, run ", h("code", {}, run.log_command)) : [],
     facts(run),
     run.job?.total_steps ? h("progress", { max: run.job.total_steps, value: run.step ?? 0, "aria-label": "Completed steps" }) : [],
