@@ -82,8 +82,8 @@ def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch, tmp_pa
         def __init__(self, spec: launcher.LaunchSpec, trainings: object, runtime: object) -> None:
             specs.append(spec)
 
-        def run(self) -> int:
-            return 0
+        def run(self) -> launcher.Ending:
+            return launcher.Ending(0)
 
     monkeypatch.setattr(launcher, "Launcher", Launcher)
     assert (

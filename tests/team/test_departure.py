@@ -65,7 +65,7 @@ UNKNOWN = "its training loop ended early, either on purpose or with an error .se
 CASES = {
     "exception": (partial(train, run_out_of_memory), UNKNOWN),
     "wrapped": (partial(train, run_out_of_memory, like_a_progress_bar), UNKNOWN),
-    "framework": (like_a_framework, f"{CRASHED}OutOfMemoryError: CUDA out of memory."),
+    "framework": (like_a_framework, f"{CRASHED}OutOfMemoryError: “CUDA out of memory.”"),
     "break": (partial(train, lambda: None), UNKNOWN),
     "wrapped break": (partial(train, lambda: None, like_a_progress_bar), UNKNOWN),
     "second attempt": (break_in_a_second_attempt, UNKNOWN),

@@ -38,6 +38,8 @@ RECORD = ROOT / "tests" / "fabric" / "wire" / "record.txt"
 
 # Their models are settings and files that stay on one machine, or belong to the testbed.
 NOT_MESSAGES = (
+    "cli.*",
+    "fabric.client.run_records",
     "fabric.client.snapshot",  # reads "the peer's status", which is recorded below
     "fabric.config",
     "fleet.install.*",

@@ -469,7 +469,7 @@ def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Pa
     _, stderr = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 1
     assert "bad batch" in stderr
-    assert [(m.clean, m.reason) for m in peer.received(LocalBye)] == [(False, "ValueError: bad batch")]
+    assert [(m.clean, m.reason) for m in peer.received(LocalBye)] == [(False, "ValueError: “bad batch”")]
 
 
 @pytest.mark.integration

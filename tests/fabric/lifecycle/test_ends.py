@@ -72,7 +72,7 @@ def test_an_uncaught_error_reaches_all_ranks(
     ranks[3].expect("ready")
     for text in rank_lost_errors(ranks[:3]):
         assert "rank 3" in text
-        assert "ValueError: label 7 of batch 5 is out of range" in text
+        assert "ValueError: “label 7 of batch 5 is out of range”" in text
     assert ranks[3].code() == 1
     assert "ValueError: label 7" in ranks[3].stderr
 

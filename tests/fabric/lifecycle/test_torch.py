@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -88,7 +89,7 @@ def test_error_that_passes_through_finally_reaches_the_other_ranks(
         done = ranks.finish(60)
     for rank in done:
         assert rank.code == 1, rank.stderr
-        assert "ValueError: label 7 of batch 5 is out of range" in rank.stderr
+        assert re.search("ValueError: “?label 7 of batch 5 is out of range", rank.stderr)
     for rank in done[:-1]:
         assert f"RankLost: rank {size - 1}" in rank.stderr
 
