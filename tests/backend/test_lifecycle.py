@@ -67,7 +67,7 @@ def test_uncaught_error_is_reported_to_the_other_ranks(tmp_path: Path, machines:
     assert [r.code for r in done] == [1, 1], done[0].stderr
     assert "RankLost" in done[0].stderr
     assert "rank 1" in done[0].stderr
-    assert "ValueError: bad batch" in done[0].stderr
+    assert "ValueError: “bad batch”" in done[0].stderr
 
 
 def test_error_names_a_killed_rank(tmp_path: Path, machines: Machines) -> None:

@@ -134,6 +134,9 @@ def screenshot_runs(team: Job, page: Page) -> None:
     page.locator("#runs").get_by_role("link", name="team.py").click()
     expect(page.locator(".card h2")).to_have_text("team.py finished")
     page.screenshot(path=PICTURES / "page.png", full_page=True)
+    page.set_viewport_size({"width": 375, "height": 860})
+    page.emulate_media(color_scheme="dark")
+    page.screenshot(path=PICTURES / "phone.png")
 
 
 def max_rate_error(job: Job, terminal: Terminal) -> float:
@@ -240,7 +243,7 @@ def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_p
             wait_until(partial(has_data, query), f"data for {query}", pause=lambda: time.sleep(1))
 
 
-def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rewrite: bool) -> None:
+def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job) -> None:
     """This test must be the last in the file, because it kills the job."""
     with web_dashboard(job.runtime_dirs[0]) as dashboard, browser_page() as page:
         requested_urls = []
@@ -275,6 +278,4 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
         expect(page.locator("[aria-sort=descending] button")).to_be_focused()
         page.set_viewport_size({"width": 375, "height": 860})
         assert page.locator("html").evaluate("root => root.scrollWidth") == 375
-        if rewrite:
-            page.screenshot(path=PICTURES / "phone.png")
         assert all(url.startswith(dashboard.root) for url in requested_urls)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.text import Text
 
@@ -19,11 +19,13 @@ from frogzmq.cli.monitor.details import render
 from frogzmq.cli.monitor.fabric import FabricState
 from frogzmq.cli.monitor.relevance import shown_runs, unreported_runs
 from frogzmq.cli.monitor.text import ViewChoice, draw, draw_details, draw_runs
-from frogzmq.cli.runs.model import Run
 from frogzmq.fabric.client.peer_query import PeerQuery
 from frogzmq.fabric.core.collectives.receipts import Difference, first_difference
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fleet.commands import console
+
+if TYPE_CHECKING:
+    from frogzmq.cli.runs.model import Run
 
 # ----------------------------------------------------------------------------------------------------
 # ``frogzmq peek --receipts``: digests of each operation's inputs and result, and the first mismatch.

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from frogzmq.cli.formatting import Row
 from frogzmq.cli.monitor.fabric import NOT_CALLED, is_overdue
-from frogzmq.cli.runs.model import Run
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fabric.wire.metrics import Departure
 from frogzmq.fabric.wire.reports import printable
 from frogzmq.integrations.names import INTERNAL_METRICS
+
+if TYPE_CHECKING:
+    from frogzmq.cli.runs.model import Run
 
 UNTIMED_STEP_S = 60.0  # how long members may wait for each other while a team's step time is unknown
 

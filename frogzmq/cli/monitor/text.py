@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -20,10 +20,12 @@ from frogzmq.cli.formatting import Columns, Row, ranks_text, state_text
 from frogzmq.cli.monitor.details import INTERNAL_ERRORS
 from frogzmq.cli.monitor.fabric import describe_sites, machines_by_site
 from frogzmq.cli.monitor.relevance import describe_departure, shown_metrics, shown_waits, unreported_runs
-from frogzmq.cli.runs.model import Run
 from frogzmq.fabric.wire.metrics import Departure
 from frogzmq.fabric.wire.reports import printable
 from frogzmq.fleet.remote.names import join_names
+
+if TYPE_CHECKING:
+    from frogzmq.cli.runs.model import Run
 
 BARS = "▁▂▃▄▅▆"
 MAX_OPS = 6
