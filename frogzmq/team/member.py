@@ -602,10 +602,14 @@ class TeamMember:
         position = self.position.model_copy(update={"bad_samples": self.bad_samples})
         return position if self.is_stable else schedule.diverged(position, self.id)
 
+    def report_leaving(self) -> None:
+        """Record that this member leaves its loop. This takes no lock, so a signal handler can call it."""
+        self._training.close(self.position)
+
     def withdraw(self, clean: bool, reason: str) -> None:
         """Leave the team at once, from any thread. Pending requests fail, and ``close`` must still follow."""
         self._driver.close(clean, reason)
-        self._training.close(self.position)
+        self.report_leaving()
         progress.flush()  # for a worker, because a signal may end this process next
 
     def close(self, clean: bool, reason: str) -> None:

@@ -129,6 +129,7 @@ class SignalGuard:
             # have been interrupted while it held a lock.
             reason = f"it received {signal.Signals(signum).name}"
             is_clean = self._member.under_worker  # a worker pauses a job with SIGTERM, which is no failure
+            self._member.report_leaving()
             leaving = threading.Thread(target=self._member.withdraw, args=[is_clean, reason], daemon=True)
             leaving.start()
             if is_clean:

@@ -123,6 +123,18 @@ def test_a_script_that_catches_its_loops_exception_gets_a_note(tmp_path, start, 
         assert (run["state"], run["reason"]) == ("finished", LEFT_EARLY)
 
 
+def test_a_member_that_saves_on_sigterm_was_stopped(tmp_path, start):
+    with Cluster(tmp_path, "laptop") as cluster:
+        [laptop] = cluster.machines
+        member = start(laptop)
+        wait_until(lambda: stored_steps(laptop))
+        member.terminate()
+        assert member.wait(DEADLINE_S) == -signal.SIGTERM
+        assert [run["state"] for run in json.loads(laptop.frogzmq("jobs", "--json"))["other_runs"]] == [
+            "stopped"
+        ]
+
+
 def test_the_curve_outlives_the_oldest_machine_and_a_restart_of_the_peer(tmp_path, start):
     with Cluster(tmp_path, "laptop", "a", "b") as cluster, ExitStack() as stack:
         laptop, a, b = cluster.machines

@@ -169,7 +169,7 @@ class PageState:
 
 
 def _is_selected(run: Run, selection: Selection) -> bool:
-    """A local launch has an ID of its own until its team turns out to continue an earlier run."""
+    """A local launch has a separate ID until its team turns out to continue an earlier run."""
     ids = {run.id, *(directory.name for directory in run.metrics_directories)}
     return not ids.isdisjoint(selection.runs)
 

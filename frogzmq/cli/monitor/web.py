@@ -86,17 +86,17 @@ class LatestOverview:
                 self._update_while_wanted(feed)
 
     def _update_while_wanted(self, feed: FabricFeed) -> None:
-        started_at = heard_at = time.monotonic()
+        started_at = last_seen = time.monotonic()
         feed.follow_curves(started_at < self._curves_wanted_until)
         feed.read_first_reports(FIRST_PAGE_WAIT_S)
         while (now := time.monotonic()) < self._wanted_until:
             overview = feed.state.overview() | {"curves": feed.state.curves(), "peer": "live"}
             if not is_listening(self._directory):
-                overview["peer"], heard_at = "none", now
+                overview["peer"], last_seen = "none", now
             elif any(machine["here"] and machine["answers"] for machine in overview["machines"]):
-                heard_at = now - REPORT_TIMEOUT_S  # It stops answering that long after its last report.
+                last_seen = now - REPORT_TIMEOUT_S  # It stops answering that long after its last report.
             else:
-                overview["peer"] = "connecting" if now < heard_at + REPORT_TIMEOUT_S else "silent"
+                overview["peer"] = "connecting" if now < last_seen + REPORT_TIMEOUT_S else "silent"
             is_late = now >= started_at + FIRST_REPORTS_TIMEOUT_S
             with self._changed:
                 self._overview = overview
