@@ -47,8 +47,9 @@ class TeamRecorder:
                 self._request_history(members[0])
 
     def _change_view(self, view: View) -> None:
-        for member in self._view.members if self._view else ():
-            self._absent[member.beat.id] = progress.step
+        if self._view is not None:
+            for member in self._view.members:
+                self._absent[member.beat.id] = progress.step
         for member in view.members:
             self._absent.pop(member.beat.id, None)
         self._view = view

@@ -53,7 +53,7 @@ def test_a_resume_replaces_the_outcome_and_the_steps_that_it_repeats(tmp_path, j
     assert [mean for _, mean, _ in points] == [2.0, 2.0, 2.0, 1.0, 1.0]
 
 
-def test_the_exception_of_a_member_is_shown_although_the_team_goes_on(tmp_path):
+def test_the_exception_of_a_member_is_shown_although_the_team_continues(tmp_path):
     crashed, _ = member(tmp_path, [3]), member(tmp_path, [9])
     crashed.end(JobState.FAILED, error="KeyError: 7")
     [run] = local_runs(tmp_path)
@@ -73,7 +73,7 @@ def test_a_process_that_is_gone_has_failed_even_if_another_has_its_pid(tmp_path)
     assert [(run.state, run.reason) for run in local_runs(tmp_path)] == [("failed", KILLED)]
 
 
-def test_old_records_make_room_but_no_running_one_and_no_sweep(tmp_path, monkeypatch):
+def test_old_records_are_evicted_but_no_running_one_and_no_sweep(tmp_path, monkeypatch):
     monkeypatch.setattr(run_records, "MAX_RECORDS", 3)
     store_sweep(tmp_path, "rates", [(1, "finished", [1.0])])
     for number in range(6):
@@ -104,7 +104,7 @@ def report(run_id, peer):
     [
         ("running", report(TEAM.run_id, "laptop"), [("local", "running", 50)]),
         ("running", report("", "laptop"), [("local", "running", 50)]),  # before its first report
-        ("failed", report(TEAM.run_id, "desktop"), [("local", "running", 50)]),  # a teammate goes on
+        ("failed", report(TEAM.run_id, "desktop"), [("local", "running", 50)]),  # a teammate continues
         ("finished", report(TEAM.run_id, "desktop"), [("local", "finished", 1)]),  # an outdated report
         ("finished", report("2" * 16, "desktop"), [("peers", "running", 50), ("local", "finished", 1)]),
     ],

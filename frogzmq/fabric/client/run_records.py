@@ -74,7 +74,7 @@ def read_record(directory: Path) -> RunRecord:
 
 
 class OpenRecord:
-    """The record of this process. A run goes on without it if it cannot be written."""
+    """The record of this process. A run continues without it if it cannot be written."""
 
     def __init__(self, runtime: Path | None, name: str, job: str, command: Sequence[str]) -> None:
         script, *arguments = map(_storable, command[: 1 + MAX_ARGUMENTS])
