@@ -119,7 +119,6 @@ nav:
           - reference/elastic-groups.md
           - reference/networking.md
           - reference/hardware.md
-          - reference/protocol.md
       - benchmarks.md
       - glossary.md
   - Development:
@@ -127,6 +126,7 @@ nav:
       - repository/DESIGN.md
       - development/code-layout.md
       - development/compatibility.md
+      - development/protocol.md
       - development/peer.md
       - development/membership.md
       - development/transfers.md

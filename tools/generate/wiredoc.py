@@ -1,4 +1,4 @@
-"""Generate ``docs/reference/protocol.md`` from the models, layouts and limits in ``frogzmq.fabric.wire``.
+"""Generate ``docs/development/protocol.md`` from the models, layouts and limits in ``frogzmq.fabric.wire``.
 
 ``python tools/generate/wiredoc.py`` writes the file. ``--check`` only checks that it is up to date.
 """
@@ -33,7 +33,7 @@ from frogzmq.fabric.wire.messages.pairing import HostRecord
 from frogzmq.fabric.wire.messages.stopping import StoppingMember
 from frogzmq.fabric.wire.messages.store import Holding
 
-TARGET = Path(__file__).resolve().parents[2] / "docs" / "reference" / "protocol.md"
+TARGET = Path(__file__).resolve().parents[2] / "docs" / "development" / "protocol.md"
 CODES = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
 INTRO = f"""# Wire protocol, version {messages.PROTOCOL}
 

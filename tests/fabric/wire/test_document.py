@@ -15,7 +15,7 @@ _spec.loader.exec_module(wiredoc)
 
 
 def test_protocol_reference_is_up_to_date() -> None:
-    assert (ROOT / "docs" / "reference" / "protocol.md").read_text() == wiredoc.document(), (
+    assert (ROOT / "docs" / "development" / "protocol.md").read_text() == wiredoc.document(), (
         "run python tools/generate/wiredoc.py"
     )
 
