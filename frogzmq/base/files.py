@@ -130,7 +130,10 @@ def read_json(path: Path, description: str) -> Any:
     Raises:
         ConfigError: If the file is unreadable, exceeds a limit, or is invalid.
     """
-    return parse_json(read_limited(path, description, MAX_JSON_BYTES), path, description)
+    try:
+        return _parse_limited(json.loads, decode(read_limited(path, description, MAX_JSON_BYTES)), path)
+    except ValueError as error:
+        raise ConfigError(f"{path} is not a valid {description}: {error}.") from None
 
 
 def file_version(path: Path) -> tuple[int, int, int] | None:
@@ -140,13 +143,6 @@ def file_version(path: Path) -> tuple[int, int, int] | None:
     except OSError:
         return None
     return info.st_ino, info.st_mtime_ns, info.st_size
-
-
-def parse_json(data: bytes, path: Path, description: str) -> Any:
-    try:
-        return _parse_limited(json.loads, decode(data), path)
-    except ValueError as error:
-        raise ConfigError(f"{path} is not a valid {description}: {error}.") from None
 
 
 def read_limited(path: Path, description: str, max_bytes: int = MAX_TEXT_BYTES) -> bytes:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from frogzmq.base.compat import module_command
-from frogzmq.base.files import expand_path, explain_os_errors, read_json, write_atomic
+from frogzmq.base.files import expand_path, explain_os_errors, write_atomic
 from frogzmq.base.platform import local_socket, processes
 from frogzmq.base.platform.files import current_user, make_private_dir
 from frogzmq.base.platform.shell import quote
@@ -30,7 +29,7 @@ from frogzmq.fabric.config import (
 )
 from frogzmq.fabric.runtime.directories import machine_name
 from frogzmq.fabric.runtime.upgrade import has_worker
-from frogzmq.fabric.store.settings import RECORD_NAME
+from frogzmq.fabric.store.settings import recorded_directory
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fabric.wire.reports import printable
 from frogzmq.fleet.commands import EXIT_CHECK_FAILED, new_app, print_note
@@ -162,10 +161,7 @@ def _uninstall_units(units: list[str], *, force: bool) -> None:
 
 
 def _print_remaining_files(state: Path) -> None:
-    store = state / "store"
-    # There is a record only if the settings change the store.
-    with suppress(ConfigError, KeyError, TypeError):
-        store = Path(read_json(state / RECORD_NAME, "record of the store's settings")["directory"])
+    store = recorded_directory(state) or state / "store"
     data, link = xdg_dir("XDG_DATA_HOME", ".local/share"), Path.home() / ".local" / "bin" / "frogzmq"
     paths = {
         "Keys, pairings and job history": state,
@@ -245,12 +241,12 @@ def _unit_text(unit: str, variables: dict[str, str | None]) -> str:
 
 def _is_installed(unit: str) -> bool:
     state = state_dir(_directory())
-    return os.path.lexists(unit_path(unit)) and unit in ServiceHosts.read(state).of_machine(state)
+    return os.path.lexists(unit_path(unit)) and unit in ServiceHosts.read().of_machine(state)
 
 
 def _install_units(state: Path, units: service_hosts.Services, variables: dict[str, str | None]) -> None:
     """Write the units with the variables on which their machines agree. `service run` sets the others."""
-    with service_hosts.editing(state) as hosts:
+    with service_hosts.editing() as hosts:
         hosts.machines[machine_name()] = hosts.of_machine(state) | units
         for unit, own in units.items():
             agreed = set(own.items()).intersection(*(other.items() for other in hosts.of_others(state, unit)))
@@ -259,7 +255,7 @@ def _install_units(state: Path, units: service_hosts.Services, variables: dict[s
 
 def _uninstall_unit(unit: str, has_systemd: bool) -> None:
     state = state_dir(_directory())
-    with service_hosts.editing(state) as hosts:
+    with service_hosts.editing() as hosts:
         hosts.machines.setdefault(machine_name(), hosts.of_machine(state)).pop(unit, None)
         if hosts.of_others(state, unit):
             print(f"Removed {short_name(unit)} here. Its file stays for the machines that share it.")

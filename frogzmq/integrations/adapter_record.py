@@ -5,32 +5,27 @@ They are in a separate file, because Transformers takes a directory with ``confi
 
 from __future__ import annotations
 
-import json
 import logging
 from contextlib import suppress
-from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from blake3 import blake3
+from pydantic import BaseModel
 from torch import nn
 
-from frogzmq.base.files import read_json, write_atomic
-from frogzmq.errors import ConfigError
+from frogzmq.base.stored import StoredFormat
 
 logger = logging.getLogger(__name__)
 
 RECORD_FILE = "trained_model.json"
-FORMAT = 1
-_DESCRIPTION = "record of the trained model"
 _WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin")
 # These describe how one member has loaded the model, and all members should write the same file.
 _LOCAL_FIELDS = ("_name_or_path", "bnb_4bit_compute_dtype", "dtype", "transformers_version")
 
 
-@dataclass(frozen=True)
-class AdapterRecord:
+class AdapterRecord(BaseModel, frozen=True, protected_namespaces=()):
     """The model that an adapter was trained in.
 
     Attributes:
@@ -41,7 +36,17 @@ class AdapterRecord:
     config: dict[str, Any]
     generation_config: dict[str, Any] | None
     adapter_digest: str
-    format: int = FORMAT
+    format: Literal[1] = 1
+
+
+_RECORD = StoredFormat(
+    AdapterRecord,
+    "record of a trained model",
+    remedy="Delete it to merge with the base model's configuration.",
+    is_private=False,
+    uses_python_json=True,
+    indent=2,
+)
 
 
 def record_with_adapters(model: nn.Module) -> None:
@@ -121,13 +126,16 @@ def _write_record(model: Any, directory: Path) -> None:
     if getattr(model, "generation_config", None) is not None:
         generation_config = _shared_fields(model.generation_config.to_diff_dict())
     config = _shared_fields(model.config.to_dict())
+    record = AdapterRecord(
+        model_class=type(model).__name__,
+        config=config,
+        generation_config=generation_config,
+        adapter_digest=digest,
+    )
     try:
-        record = AdapterRecord(type(model).__name__, config, generation_config, digest)
-        text = json.dumps(asdict(record), indent=2)
+        _RECORD.write(directory / RECORD_FILE, record)
     except TypeError as error:
         logger.warning("The adapter in %s was saved without its model's configuration: %s.", directory, error)
-        return
-    write_atomic(directory / RECORD_FILE, text + "\n", _DESCRIPTION)
 
 
 def read_record(directory: Path) -> AdapterRecord | None:
@@ -136,16 +144,5 @@ def read_record(directory: Path) -> AdapterRecord | None:
     Raises:
         ConfigError: If the file is damaged, or has a later format.
     """
-    path = directory / RECORD_FILE
-    if not path.is_file():
-        return None
-    try:
-        record = AdapterRecord(**read_json(path, _DESCRIPTION))
-    except TypeError:
-        record = None
-    if record is None or record.format != FORMAT:
-        raise ConfigError(
-            f"{path} is damaged, or was written by a later release. Upgrade frogzmq, or delete that file to "
-            "merge with the base model's configuration."
-        )
-    return record if record.adapter_digest == _adapter_digest(directory) else None
+    record = _RECORD.read(directory / RECORD_FILE)
+    return record if record and record.adapter_digest == _adapter_digest(directory) else None

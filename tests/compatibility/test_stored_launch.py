@@ -19,7 +19,7 @@ from support.peers.processes import Fleet
 from frogzmq.fabric.client.launches import read_report
 from frogzmq.fabric.ssh.logins import read_logins
 from frogzmq.fabric.wire.runs import LoopState, TrainingReport
-from frogzmq.fleet.install.service_hosts import ServiceHosts
+from frogzmq.fleet.install.service_hosts import SERVICE_HOSTS
 from frogzmq.fleet.remote.launcher.history import History
 from frogzmq.fleet.remote.launcher.records import Records
 from frogzmq.fleet.remote.worker.records import JobRecord
@@ -53,7 +53,7 @@ def test_the_launchers_record_and_history_open(stored):
 def test_the_login_and_the_services_open(stored):
     [login] = read_logins(stored / "laptop").values()
     assert (login.target, login.is_tested) == ("me@ws1", True)
-    [services] = ServiceHosts.load(stored / "services.json").machines.values()
+    [services] = SERVICE_HOSTS.read(stored / "services.json").machines.values()
     assert list(services) == ["frogzmq-peer.service", "frogzmq-worker.service"]
     assert services["frogzmq-worker.service"]["PATH"].startswith("/usr/local/bin:")
 

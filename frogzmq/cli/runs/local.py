@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.base.files import file_version
+from frogzmq.base.stored import UnreadableFile
 from frogzmq.cli.runs.model import UNKNOWN, Run, Source
 from frogzmq.fabric.client import job_metrics, run_records
 from frogzmq.fabric.client.run_records import RunRecord
@@ -43,7 +44,7 @@ def local_runs(runtime: Path) -> list[Run]:
             part = _read_part(directory, now)
         except FileNotFoundError:  # it is being created or deleted
             continue
-        except (OSError, ValueError):
+        except UnreadableFile:
             runs.append(_describe_unreadable(directory))
         else:
             parts_by_run[(part.team.run_id, part.team.job) if part.team.run_id else directory].append(part)

@@ -9,9 +9,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from pydantic import ValidationError
-
 from frogzmq.base.platform import files, forks
+from frogzmq.base.stored import StoredFormat, UnreadableFile, report
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import BestModel, JobMetrics
 from frogzmq.fabric.wire.metrics import (
@@ -31,12 +30,16 @@ UNSAVED_FILE_NAME = "metrics-unsaved.json"  # Its first line has the values that
 SAVE_INTERVAL_S = 1.0
 SHARED_POINTS = 1024  # for all curves except that of the loss, so that they fit into one reply
 LOCK_WAIT_S = 0.2  # for another process of the job that is writing the file
+METRICS = StoredFormat(JobMetrics, "file of metrics", remedy="Its curves are left out.")
 
 
 def read_metrics(directory: Path) -> JobMetrics:
     """Return what the job in ``directory`` has reported so far, which may be nothing."""
-    saved = _read(directory / FILE_NAME)
-    unsaved = _read(directory / UNSAVED_FILE_NAME)
+    return _with_unsaved(METRICS.read_or_report(directory / FILE_NAME) or JobMetrics(), directory)
+
+
+def _with_unsaved(saved: JobMetrics, directory: Path) -> JobMetrics:
+    unsaved = _read_unsaved(directory / UNSAVED_FILE_NAME)
     latest = saved.latest | unsaved.latest
     if unsaved.step is None or len(latest) > MAX_METRICS:
         return saved
@@ -46,9 +49,10 @@ def read_metrics(directory: Path) -> JobMetrics:
     return saved.model_copy(update={"step": unsaved.step, "latest": latest, "curves": curves})
 
 
-def _read(path: Path) -> JobMetrics:
-    with suppress(OSError, ValidationError), path.open("rb") as file:
-        return JobMetrics.model_validate_json(file.readline(limits.CALL_BYTES // 4 * 3))
+def _read_unsaved(path: Path) -> JobMetrics:
+    with suppress(OSError), path.open("rb") as file:
+        line = file.readline(limits.CALL_BYTES // 4 * 3)
+        return next(METRICS.parse_lines([line], path), JobMetrics())
     return JobMetrics()
 
 
@@ -143,10 +147,20 @@ class MetricsFile:
             lock = files.open_directory_lock(self._directory)
             try:
                 files.lock(lock, LOCK_WAIT_S)  # If its holder is suspended, write without it.
-                self._merge(read_metrics(self._directory))
+                self._merge(_with_unsaved(self._read_or_set_aside(), self._directory))
                 self._write()
             finally:
                 os.close(lock)
+
+    def _read_or_set_aside(self) -> JobMetrics:
+        """Rename an unreadable file, which a power failure can leave, so that the run gets new curves."""
+        path = self._directory / FILE_NAME
+        try:
+            return METRICS.read(path) or JobMetrics()
+        except UnreadableFile as error:
+            report(str(error))
+            files.replace(path, path.with_suffix(".damaged"))
+            return JobMetrics()
 
     def _can_track(self, name: str) -> bool:
         return name in self._curves or len(self._curves) < MAX_METRICS

@@ -13,6 +13,7 @@ from pathlib import Path
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from frogzmq.base.platform.shell import shell_command
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import LAUNCH_VARIABLE, environment
 from frogzmq.fabric.wire.runs import Refusal, RunChoice, TrainingReport
@@ -69,6 +70,9 @@ class JournalEntry(BaseModel):
     is_unsaved: bool = False  #: Whether its last checkpoint could not be written.
 
 
+_JOURNAL = StoredFormat(JournalEntry, "journal of training runs")
+
+
 def journal_path(directory: Path, local_rank: int) -> Path:
     return directory / _JOURNAL_NAME.format(local_rank)
 
@@ -83,10 +87,8 @@ def read_journal(path: Path) -> list[JournalEntry]:
     """Return the latest entry of each training run, in order."""
     entries = {}
     with suppress(OSError):
-        for line in path.read_bytes().split(b"\n")[1:]:
-            with suppress(ValidationError):  # it is incomplete
-                entry = JournalEntry.model_validate_json(line)
-                entries[entry.report.number] = entry
+        for entry in _JOURNAL.parse_lines(path.read_bytes().splitlines(), path):
+            entries[entry.report.number] = entry
     return list(entries.values())
 
 

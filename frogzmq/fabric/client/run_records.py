@@ -16,8 +16,8 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
-from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files, processes
+from frogzmq.base.stored import StoredFormat, UnreadableFile
 from frogzmq.errors import FrogError
 from frogzmq.fabric.config import locate_runtime_dir, state_dir
 from frogzmq.fabric.wire import limits
@@ -54,6 +54,9 @@ class RunRecord(BaseModel):
         return not self.state.is_final and _identify(self.process[1]) == self.process
 
 
+_RECORD = StoredFormat(RunRecord, "record of a local run")
+
+
 def _identify(pid: int) -> tuple[str, int, int]:
     """Identify a process, also after its pid has been reused."""
     return processes.kernel_id(), pid, processes.start_ticks(pid)
@@ -69,8 +72,10 @@ def _root(runtime: Path | None) -> Path:
 
 
 def read_record(directory: Path) -> RunRecord:
-    """Raises ``OSError`` or ``ValueError``."""
-    return RunRecord.model_validate_json((directory / FILE_NAME).read_bytes())
+    """Raises ``UnreadableFile``, or ``FileNotFoundError`` while the record is being created or deleted."""
+    if record := _RECORD.read(directory / FILE_NAME):
+        return record
+    raise FileNotFoundError(directory / FILE_NAME)
 
 
 class OpenRecord:
@@ -101,15 +106,14 @@ class OpenRecord:
     def _write(self) -> None:
         with suppress(FrogError, OSError):
             files.make_private_dir(self.directory)
-            text = self._record.model_dump_json()
-            write_atomic(self.directory / FILE_NAME, text, "record of a run", private=True)
+            _RECORD.write(self.directory / FILE_NAME, self._record)
 
 
 def _remove_unless_running(directory: Path) -> None:
-    with suppress(OSError, ValueError):
-        if read_record(directory).is_running:
-            return
-    files.remove_tree(directory)
+    with suppress(UnreadableFile):  # the list of runs reports it
+        record = _RECORD.read(directory / FILE_NAME)
+        if record is None or not record.is_running:
+            files.remove_tree(directory)
 
 
 def _storable(text: str) -> str:

@@ -20,12 +20,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
-from frogzmq.base.files import locked_directory, parse_json, write_atomic
+from frogzmq.base.files import locked_directory
+from frogzmq.base.stored import StoredFormat
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import explain
 from frogzmq.fabric.core.gossip.hosts import is_set, merge_records, with_flag
 from frogzmq.fabric.keys.keys import check_private, is_key, peer_id_of, read_private
 from frogzmq.fabric.wire import limits
@@ -197,6 +197,15 @@ class KnownHostsData(_StoredModel):
         return row
 
 
+_KNOWN_HOSTS = StoredFormat(
+    KnownHostsData,
+    "list of known machines",
+    version=2,
+    remedy="Repair it, or move it away, and then pair and deny the machines again.",
+    indent=1,
+)
+
+
 def valid_endpoints(endpoints: Iterable[str]) -> list[str]:
     """Return the endpoints that are valid in the file, without duplicates and at most ``MAX_ADDRESSES``."""
     valid = (
@@ -221,12 +230,7 @@ class KnownHosts:
         if not os.path.lexists(self.path):
             return KnownHostsData()
         data = read_private(self.path, "the known machines", max_bytes=16 << 20)
-        document = parse_json(data, self.path, "list of known machines")
-        try:
-            return KnownHostsData.model_validate(document)
-        except ValidationError as error:
-            source = f"{self.path} is not a valid list of known machines"
-            raise ConfigError(explain(source, error.errors()[0], KnownHostsData, document)) from None
+        return _KNOWN_HOSTS.parse(data, self.path)
 
     @contextmanager
     def edit(self) -> Iterator[KnownHostsData]:
@@ -238,5 +242,4 @@ class KnownHosts:
             original_json = contents.model_dump_json()
             yield contents
             if contents.model_dump_json() != original_json:
-                text = KnownHostsData.model_validate(contents.model_dump()).model_dump_json(indent=1) + "\n"
-                write_atomic(self.path, text, "list of known machines", private=True)
+                _KNOWN_HOSTS.write(self.path, KnownHostsData.model_validate(contents.model_dump()))

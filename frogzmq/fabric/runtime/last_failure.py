@@ -6,22 +6,23 @@ key), where commands can read it. The record is removed when a later peer stops 
 
 from __future__ import annotations
 
-import json
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
-from frogzmq.base.files import read_json, write_atomic
+from pydantic import BaseModel, ConfigDict
+
 from frogzmq.base.platform.files import make_private_dir
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
 
 FILE_NAME = "last_failure.json"
-_FILE_DESCRIPTION = "record of the peer's last failure"
 
 
-class PeerFailure(NamedTuple):
+class PeerFailure(BaseModel):
     """A recorded failure."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True)
 
     at: float  # Unix time
     reason: str
@@ -30,12 +31,14 @@ class PeerFailure(NamedTuple):
         return f"failed at {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(self.at))}: {self.reason}"
 
 
+_FAILURE = StoredFormat(PeerFailure, "record of the peer's last failure", uses_python_json=True)
+
+
 def record(state: Path, reason: str) -> None:
     """Record a failure. Errors are ignored, because a full disk may be the reason."""
     with suppress(OSError, ConfigError):
         make_private_dir(state)
-        text = json.dumps({"at": time.time(), "reason": reason})
-        write_atomic(state / FILE_NAME, text, _FILE_DESCRIPTION, private=True)
+        _FAILURE.write(state / FILE_NAME, PeerFailure(at=time.time(), reason=reason))
 
 
 def clear(state: Path) -> None:
@@ -44,9 +47,5 @@ def clear(state: Path) -> None:
 
 
 def read(state: Path) -> PeerFailure | None:
-    """Return the recorded failure; None if there is none or it cannot be read."""
-    try:
-        fields = read_json(state / FILE_NAME, _FILE_DESCRIPTION)
-        return PeerFailure(float(fields["at"]), str(fields["reason"]))
-    except (ConfigError, KeyError, TypeError, ValueError):
-        return None
+    """Return the recorded failure, if there is one."""
+    return _FAILURE.read_or_report(state / FILE_NAME)

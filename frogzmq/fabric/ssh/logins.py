@@ -5,14 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from frogzmq.base.files import read_json, write_atomic
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import as_settings
 from frogzmq.fabric.keys.keys import peer_id_of
 from frogzmq.fabric.ssh.destination import Destination
-
-_DESCRIPTION = "SSH login"
 
 
 class Login(Destination):
@@ -32,16 +29,18 @@ class Login(Destination):
             if other.key != self.key and other.place == self.place:
                 files.remove(other._path(state))
         files.make_private_dir(state / "logins")
-        write_atomic(self._path(state), self.model_dump_json(indent=1), _DESCRIPTION, private=True)
+        _LOGIN.write(self._path(state), self)
 
     def _path(self, state: Path) -> Path:
         return state / "logins" / f"{peer_id_of(self.key)}.json"
 
 
+_LOGIN = StoredFormat(Login, "SSH login", indent=1)
+
+
 def read_logins(state: Path) -> dict[str, Login]:
     """Return the logins by the machines' public keys."""
-    paths = sorted(state.glob("logins/*.json"))
-    logins = [as_settings(str(path), read_json(path, _DESCRIPTION), Login) for path in paths]
+    logins = filter(None, map(_LOGIN.read, sorted(state.glob("logins/*.json"))))
     return {login.key: login for login in logins}
 
 

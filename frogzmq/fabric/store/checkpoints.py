@@ -39,17 +39,18 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import ValidationError
 
 from frogzmq.base.files import describe_os_error, write_atomic
 from frogzmq.base.platform import files, forks
+from frogzmq.base.stored import UnreadableFile
 from frogzmq.errors import ConfigError, DeadlineExceeded, IntegrityError
 from frogzmq.fabric.runtime.directories import machine_name
 from frogzmq.fabric.store.checkpoint_owner import claim_for_sweep_line
+from frogzmq.fabric.store.states import MANIFEST
 from frogzmq.fabric.wire.runs import CheckpointRecord
 from frogzmq.fabric.wire.team import StateManifest
 
-logger = logging.getLogger("frogzmq.store.checkpoints")
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -450,11 +451,11 @@ def _lock_file(fd: int, path: Path, deadline: float) -> bool:
 
 
 def _parse(texts: Iterable[bytes]) -> list[StateManifest]:
-    """Parse manifests, and leave out the invalid ones."""
+    """Parse manifests, and leave out the invalid ones, which ``load`` reports."""
     manifests = []
     for text in texts:
-        with suppress(ValidationError):
-            manifests.append(StateManifest.model_validate_json(text))
+        with suppress(UnreadableFile):
+            manifests.append(MANIFEST.parse(text, "The file"))
     return manifests
 
 

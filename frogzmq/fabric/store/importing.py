@@ -34,7 +34,7 @@ from frogzmq.fabric.store.spans import (
 )
 from frogzmq.fabric.wire.content import CUT_BYTES, ChunkRef, ContentKind, ContentManifest, build_manifest
 
-log = logging.getLogger("frogzmq.store.importing")
+log = logging.getLogger(__name__)
 
 PACK_BYTES = 128 << 10
 FILE_OVERHEAD_BYTES = 512  # added to each file's size, which bounds the average number of files in a pack

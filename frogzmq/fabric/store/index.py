@@ -23,7 +23,7 @@ from frogzmq.fabric.store import space
 from frogzmq.fabric.store.settings import INDEX_NAME
 from frogzmq.fabric.store.space import write_error
 
-log = logging.getLogger("frogzmq.store.index")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Database: TypeAlias = sqlite3.Connection

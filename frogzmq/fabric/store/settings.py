@@ -11,25 +11,38 @@ in ``machines/MACHINE``.
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from frogzmq.base.files import DISK_FULL_ERRNOS, read_json, write_atomic
+from pydantic import BaseModel, ConfigDict
+
+from frogzmq.base.files import DISK_FULL_ERRNOS
 from frogzmq.base.platform.files import make_private_dir, remove_tree
-from frogzmq.errors import ConfigError
+from frogzmq.base.stored import StoredFormat
 from frogzmq.fabric.config import PeerConfig, load_config, locate_runtime_dir, state_dir
 from frogzmq.fabric.runtime.directories import is_listening, lasting_machine_name, other_state_dirs
 from frogzmq.fabric.store import space
 
-FORMAT = 1
 RECORD_NAME = "store.json"
 INDEX_NAME = "index.sqlite"
 _OWNER = "owner"
 _MACHINES = "machines"
+
+
+class _Record(BaseModel):
+    model_config = ConfigDict(defer_build=True)
+
+    format: Literal[1] = 1
+    directory: Path
+    max_bytes: int
+
+
+_RECORD = StoredFormat(
+    _Record, "record of the store's settings", remedy="Run `frogzmq peer --restart`.", uses_python_json=True
+)
 
 
 class StoreSettings(NamedTuple):
@@ -66,13 +79,14 @@ def _own_part(store_dir: Path, state: Path) -> Path:
 
 
 def _was_used_only_by_others(store_dir: Path, state: Path) -> bool:
-    def has_used(machine_state: Path) -> bool:
-        with suppress(ConfigError, KeyError, TypeError):
-            values = read_json(machine_state / RECORD_NAME, "record of the store's settings")
-            return Path(values["directory"]) == store_dir
-        return False
+    users = [path for path in (state, *other_state_dirs(state)) if recorded_directory(path) == store_dir]
+    return bool(users) and state not in users
 
-    return not has_used(state) and any(map(has_used, other_state_dirs(state)))
+
+def recorded_directory(state: Path) -> Path | None:
+    """Return the directory of the store that a machine's latest peer used, unless it had default settings."""
+    stored = _RECORD.read_or_report(state / RECORD_NAME)
+    return stored.directory if stored else None
 
 
 def _claim(store_dir: Path, machine: str) -> None:
@@ -93,9 +107,8 @@ def record(state: Path, config: PeerConfig) -> None:
         with suppress(OSError):
             (state / RECORD_NAME).unlink()
         return
-    values = {"format": FORMAT, "directory": str(settings.directory), "max_bytes": settings.max_bytes}
     make_private_dir(state)
-    write_atomic(state / RECORD_NAME, json.dumps(values), "settings of the store", private=True)
+    _RECORD.write(state / RECORD_NAME, _Record(directory=settings.directory, max_bytes=settings.max_bytes))
 
 
 def resolve(runtime_dir: Path | None, env: Mapping[str, str] | None) -> StoreSettings:
@@ -104,13 +117,6 @@ def resolve(runtime_dir: Path | None, env: Mapping[str, str] | None) -> StoreSet
     state = state_dir(runtime, env)
     if not is_listening(runtime):
         return StoreSettings.of(state, load_config(env=env))
-    path = state / RECORD_NAME
-    if not path.exists():
-        return StoreSettings.of(state, PeerConfig())
-    try:
-        values = read_json(path, "record of the store's settings")
-        if values["format"] == FORMAT:
-            return StoreSettings(Path(values["directory"]), int(values["max_bytes"]), state)
-    except (ConfigError, KeyError, TypeError, ValueError):
-        pass
-    raise ConfigError(f"{path} is damaged or from another release. Run `frogzmq peer --restart`.")
+    if stored := _RECORD.read(state / RECORD_NAME):
+        return StoreSettings(stored.directory, stored.max_bytes, state)
+    return StoreSettings.of(state, PeerConfig())

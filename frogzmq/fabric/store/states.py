@@ -14,10 +14,9 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
-from pydantic import ValidationError
-
 from frogzmq.base.files import describe_os_error
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat, UnreadableFile
 from frogzmq.base.types import DTYPES
 from frogzmq.errors import ConfigError, IntegrityError, WireError
 from frogzmq.fabric.wire.content import ChunkRef, ContentManifest, build_manifest
@@ -47,6 +46,9 @@ _NEWER_FIELDS = {"position": {"epoch_loss", "latest_setup"}}
 # ------------------------------------------------------------------------------ manifests
 def tensor_bytes(entry: TensorEntry) -> int:
     return prod(entry.shape) * DTYPES[entry.dtype].itemsize
+
+
+MANIFEST = StoredFormat(StateManifest, "manifest of a state", version=2, remedy="Use another one.")
 
 
 def tensor_chunks(entry: TensorEntry) -> list[ChunkRef]:
@@ -87,12 +89,9 @@ def from_content(manifest: ContentManifest, index: bytes) -> StateManifest:
     if manifest.kind != "state":
         raise WireError(f"The content {manifest.digest[:12]} is a {manifest.kind}, not a state.")
     try:
-        state = StateManifest.model_validate_json(index)
-    except ValidationError as error:
-        raise WireError(
-            f"The state {manifest.digest[:12]} is malformed or from a newer release: "
-            f"{error.errors()[0]['msg']}."
-        ) from None
+        state = MANIFEST.parse(index, f"The content {manifest.digest[:12]}")
+    except UnreadableFile as error:
+        raise WireError(str(error)) from None
     if not set(data_chunks(state)) <= set(manifest.data):
         raise WireError(f"The state {manifest.digest[:12]} has tensors that its manifest does not list.")
     return state

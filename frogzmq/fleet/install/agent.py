@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import json
-import os
 import re
 import sys
 import threading
@@ -15,13 +13,13 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 import frogzmq
 from frogzmq.base.compat import StrEnum
-from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files, processes
 from frogzmq.base.platform.shell import quote
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.addresses import tcp_endpoint
 from frogzmq.fabric.client.peer_query import PeerQuery, read_snapshot
@@ -40,7 +38,7 @@ from frogzmq.fleet.remote.worker.lock import LOCK_NAME, UPGRADE_LOCK_NAME
 from frogzmq.fleet.remote.worker.records import JobRecord
 from frogzmq.fleet.remote.worker.settings import SettingsFile, worker_dir
 
-FIRST_PROTOCOL_WITH_DRAIN = 19
+OLDEST_PROTOCOL = 30  # of a worker that can be upgraded while it runs
 # Variables that jobs probably need, unlike the many that a login shell sets.
 _JOB_VARIABLE = re.compile(
     r"(HF|WANDB|MLFLOW|TORCH|PYTORCH|NCCL|OMP|AWS)_\w+|\w+_(TOKEN|KEY)"
@@ -62,6 +60,9 @@ class _Switch(BaseModel):
     format: Literal[1] = 1
     launches: dict[Role, Launch]
     store: Path
+
+
+_JOURNAL = StoredFormat(_Switch, "journal of an upgrade", uses_python_json=True)
 
 
 def trust(state: Path, key: str, name: str, addresses: list[str]) -> KnownHost:
@@ -172,6 +173,8 @@ class Agent:
     def _check_switchable(self, launches: dict[Role, Launch], *, may_move: bool = False) -> None:
         if max(self._protocols().values(), default=0) > PROTOCOL:
             raise ConfigError("It runs a newer frogzmq. Install that on your own machine instead.")
+        if self._protocols().get(Role.WORKER, PROTOCOL) < OLDEST_PROTOCOL:
+            raise ConfigError("Its worker is older than 0.13.0. Stop it there, and then run `frogzmq add`.")
         for role, launch in launches.items():
             is_service = self._daemons.is_service(role)
             is_tied = (is_service or role is Role.WORKER) and not may_move
@@ -248,14 +251,6 @@ class Agent:
         self._drain.enter_context(
             locked(self._worker_dir / UPGRADE_LOCK_NAME, self._notify, OTHER_COMMAND_TIMEOUT_S)
         )
-        if self._protocols().get(Role.WORKER, PROTOCOL) < FIRST_PROTOCOL_WITH_DRAIN:
-            # An older worker refuses a job whose directory it cannot create, and the job stays queued.
-            self._drain.callback(self._set_jobs_mode, 0o700)
-            self._set_jobs_mode(0o500)
-
-    def _set_jobs_mode(self, mode: int) -> None:
-        files.make_private_dir(self._worker_dir / "jobs")
-        (self._worker_dir / "jobs").chmod(mode)
 
     def obstacles(self) -> list[str]:
         """Return what a switch would interrupt. The records are read, since the protocol may differ."""
@@ -285,7 +280,6 @@ class Agent:
             new = dict.fromkeys(Role, default) | new
         try:
             self._daemons.stop()
-            self._set_jobs_mode(0o700)
             if self._installation:
                 backup.save()
                 self._installation.apply()
@@ -308,15 +302,14 @@ class Agent:
         store = store_settings.resolve(self._daemons.directory, None).directory
         switch = _Switch(launches=self._daemons.launches(), store=store)
         if Role.WORKER not in switch.launches:
-            with suppress(FileNotFoundError, ValidationError):
+            with suppress(FileNotFoundError):
                 if (self._worker_dir / "jobs").stat().st_mtime <= self._journal.stat().st_mtime:
-                    return _Switch.model_validate(json.loads(self._journal.read_bytes()))
+                    return _JOURNAL.read(self._journal) or switch
         Backup(self._state, store).discard()
         if self._installation:
             self._installation.commit()
         files.make_private_dir(self._worker_dir / "jobs")
-        text = json.dumps(switch.model_dump(), default=os.fspath)  # pydantic refuses undecodable variables
-        write_atomic(self._journal, text, "state of the upgrade", private=True)
+        _JOURNAL.write(self._journal, switch)
         return switch
 
     def _restore(self, old: _Switch, backup: Backup) -> str:

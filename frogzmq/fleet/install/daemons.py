@@ -19,7 +19,7 @@ from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.fabric.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.fabric.runtime import directories, process
 from frogzmq.fabric.wire.launch import WorkerStatus
-from frogzmq.fleet.install import service_hosts, systemd
+from frogzmq.fleet.install import systemd
 from frogzmq.fleet.install.installation import last_lines, run
 from frogzmq.fleet.install.login_shell import FOLLOWED
 from frogzmq.fleet.install.service_hosts import ServiceHosts
@@ -31,7 +31,7 @@ from frogzmq.fleet.remote.worker.lock import LOCK_NAME
 from frogzmq.fleet.remote.worker.settings import worker_dir
 
 POLL_INTERVAL_S = 0.25
-# All releases that have a worker can run this.
+# After a rollback, the previous release runs this.
 _WORKER_CHECK = (
     "import pathlib, sys; from frogzmq.cli.worker import query_status; "
     "sys.exit(query_status(pathlib.Path(sys.argv[1])) is None)"
@@ -94,8 +94,6 @@ class Daemons:
                     f"Its {role} belongs to {manager}, which frogzmq cannot restart. Once the jobs have "
                     "ended, install the new release by hand, and restart that."
                 )
-            if unit is not None and role is Role.WORKER and not self.is_service(role):
-                continue  # an older unit in a shared home has started it, and it is not started again
             env = processes.environment_of(pid)
             python = processes.interpreter_of(pid)
             python = shutil.which(python, path=env.get("PATH")) or python
@@ -108,7 +106,7 @@ class Daemons:
 
     def is_service(self, role: Role) -> bool:
         """Return whether ``frogzmq service install`` has set up this daemon on this machine."""
-        return self._has_unit(role) and role.unit in ServiceHosts.read(self.state).of_machine(self.state)
+        return self._has_unit(role) and role.unit in ServiceHosts.read().of_machine(self.state)
 
     def installed_worker(self) -> Launch | None:
         """Return how the worker's service starts, even if it is stopped."""
@@ -116,7 +114,7 @@ class Daemons:
         if not self.is_service(Role.WORKER):
             return None
         words = [word for word in systemd.unit_setting(unit, "ExecStart") if word != "/usr/bin/env"]
-        own = ServiceHosts.read(self.state).of_machine(self.state)[unit]
+        own = ServiceHosts.read().of_machine(self.state)[unit]
         return Launch(python=words[0].replace("$$", "$"), env=systemd.unit_variables(unit) | own)
 
     def has_new_gpus(self, env: Mapping[str, str]) -> bool:
@@ -156,8 +154,6 @@ class Daemons:
     def start(self, launches: Mapping[Role, Launch]) -> None:
         """Start daemons, and wait until they answer."""
         if self._has_unit(Role.PEER):
-            with suppress(FrogError):  # the old build must start on a full disk
-                service_hosts.migrate(self.state)
             systemd.systemctl("daemon-reload")
         for role in Role:
             if role in launches:

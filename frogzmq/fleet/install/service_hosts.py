@@ -10,9 +10,9 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from frogzmq.base.files import explain_os_errors, read_json, write_atomic
+from frogzmq.base.files import explain_os_errors
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import as_settings
 from frogzmq.fabric.runtime.directories import is_paired, machine_name, other_state_dirs
 from frogzmq.fleet.commands import print_note
 from frogzmq.fleet.install import systemd
@@ -21,7 +21,6 @@ from frogzmq.fleet.install.login_shell import worker_variables
 from frogzmq.fleet.install.systemd import UNIT_NAME, WORKER_UNIT_NAME
 from frogzmq.fleet.remote.worker.settings import SettingsFile
 
-_DESCRIPTION = "list of the services' machines"
 Services = dict[str, dict[str, str]]
 """The units that a machine runs, each with the machine's ``worker_variables``."""
 
@@ -31,7 +30,7 @@ class ServiceHosts(BaseModel):
 
     format: Literal[1] = 1
     machines: dict[str, Services] = {}  # by `machine_name`, which does not depend on the host name
-    unlisted: Services = {}  # what was installed without this file, on machines that may be off
+    unlisted: Services = {}  # of machines that were off when release 0.12 or 0.13 created this file
 
     def of_machine(self, state: Path, name: str = "") -> Services:
         """Return the services of the machine with this state directory and name, by default this one."""
@@ -55,44 +54,35 @@ class ServiceHosts(BaseModel):
         return True  # its worker reports the damaged file
 
     @classmethod
-    def load(cls, path: Path) -> ServiceHosts:
-        return as_settings(str(path), read_json(path, _DESCRIPTION), cls)
-
-    @classmethod
-    def read(cls, state: Path) -> ServiceHosts:
-        """Read the list. If there is none, derive it from the units, as for releases before 0.12.0."""
+    def read(cls) -> ServiceHosts:
+        """Read the list. Without one, any machine runs the units that exist."""
         units = [unit for unit in (UNIT_NAME, WORKER_UNIT_NAME) if systemd.unit_path(unit).exists()]
-        if units and systemd.hosts_path().exists():
-            return cls.load(systemd.hosts_path())
-        hosts = cls(unlisted={unit: worker_variables(systemd.unit_variables(unit)) for unit in units})
-        if not any(map(hosts._is_set_up, other_state_dirs(state))):
-            hosts.machines[machine_name()] = dict(hosts.unlisted)
-        return hosts
+        if units and (hosts := SERVICE_HOSTS.read(systemd.hosts_path())):
+            return hosts
+        services = {unit: worker_variables(systemd.unit_variables(unit)) for unit in units}
+        return cls(machines={machine_name(): services})
+
+
+SERVICE_HOSTS = StoredFormat(ServiceHosts, "list of the services' machines", indent=1)
 
 
 @contextmanager
-def editing(state: Path) -> Iterator[ServiceHosts]:
-    """Lock the list and the units while the block changes them. Older units are migrated afterward."""
+def editing() -> Iterator[ServiceHosts]:
+    """Lock the list and the units while the block changes them."""
     path = systemd.hosts_path()
     with (
         explain_os_errors(f"Cannot write {path}", path),
         locked(path.with_suffix(".lock"), print_note, OTHER_COMMAND_TIMEOUT_S),
     ):
-        hosts = ServiceHosts.read(state)
+        hosts = ServiceHosts.read()
         yield hosts
-        write_atomic(path, hosts.model_dump_json(indent=1), _DESCRIPTION, private=True)
-        for unit in (UNIT_NAME, WORKER_UNIT_NAME):
-            systemd.migrate_unit(unit)
-
-
-def migrate(state: Path) -> None:
-    with editing(state):
-        pass
+        SERVICE_HOSTS.write(path, hosts)
 
 
 def own_variables(path: Path, state: Path, unit: str) -> dict[str, str] | None:
     """Return the variables that a starting service must set, or None if it is for other machines."""
-    variables = ServiceHosts.load(path).of_machine(state).get(unit) if path.exists() else {}
+    hosts = SERVICE_HOSTS.read(path)
+    variables = hosts.of_machine(state).get(unit) if hosts else {}
     if variables is None:
         return None
     overrides = path.parents[1].glob(f"systemd/user/{unit}.d/*.conf")  # from `systemctl --user edit`

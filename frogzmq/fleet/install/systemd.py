@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.base.files import write_atomic
 from frogzmq.base.platform.files import current_user
 from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import ConfigError, DeadlineExceeded
@@ -105,16 +104,6 @@ def unit_setting(unit: str, name: str) -> list[str]:
 
 def unit_variables(unit: str) -> dict[str, str]:
     return dict(word.split("=", 1) for word in unit_setting(unit, "Environment") if "=" in word)
-
-
-def migrate_unit(unit: str) -> None:
-    """Update a unit that a release before 0.12.0 has written."""
-    text = read_unit(unit)
-    if text.startswith(UNIT_HEADER) and HOSTS_VARIABLE not in text:
-        text = text.replace("[Service]\n", f"[Service]\n{_host_check()}\n")
-        if unit == WORKER_UNIT_NAME:
-            text = text.replace("NoNewPrivileges=yes\n", "")
-        write_atomic(unit_path(unit), text, "systemd unit", private=unit == WORKER_UNIT_NAME)
 
 
 def _host_check() -> str:

@@ -6,20 +6,21 @@ which names a commit, and ``snapshots/COMMIT/``. On a worker, the job gets a cac
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import NamedTuple
 
-from frogzmq.base.files import expand_path, explain_os_errors, read_json, write_atomic
+from pydantic import BaseModel
+
+from frogzmq.base.files import expand_path, explain_os_errors, read_json
 from frogzmq.base.platform.files import create_link, home_dir, remove
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
 from frogzmq.fleet.remote.concurrency import in_background
 
@@ -110,7 +111,7 @@ def locate(name: str, env: Mapping[str, str], log: Callable[[str], None] | None 
     is_complete = bool(check.files) and set(check.files) <= set(files)
     if not is_complete and not (_has_weights(files) and 0 <= time.time() - check.failed_at < RETRY_AFTER_S):
         try:
-            check = _Check(_download(repository, commit or revision, files, env, log))
+            check = _Check(files=_download(repository, commit or revision, files, env, log))
             is_complete = True
         except ConfigError as error:
             if not _has_weights(files):
@@ -118,7 +119,8 @@ def locate(name: str, env: Mapping[str, str], log: Callable[[str], None] | None 
                     f"The model {repository} is {'incomplete' if files else 'not'} in the Hugging Face cache "
                     f"{root.parent}, and cannot be downloaded: {error}"
                 ) from None
-            check = _Check(check.files, time.time() if isinstance(error, _HubError) else 0, str(error))
+            failed_at = time.time() if isinstance(error, _HubError) else 0
+            check = _Check(files=check.files, failed_at=failed_at, error=str(error))
         _write_check(root, _cached(root, revision)[0], check)
         commit, files = _cached(root, revision)
     if not is_complete:
@@ -145,12 +147,21 @@ def _cached(root: Path, revision: str) -> tuple[str, list[str]]:
     return commit, sorted({*needed_files(cached), *set(cached).intersection(_read_check(root, commit).files)})
 
 
-class _Check(NamedTuple):
+class _Check(BaseModel, defer_build=True):
     """The outcome of comparing a cached commit with the Hub. It is stored in the model's cache directory."""
 
-    files: Sequence[str] = ()  # those of the complete model, if they are known
+    files: list[str] = []  # those of the complete model, if they are known
     failed_at: float = 0
     error: str = ""
+
+
+_CHECK = StoredFormat(
+    _Check,
+    "list of a model's files",
+    remedy="The Hub is asked again.",
+    is_private=False,
+    uses_python_json=True,
+)
 
 
 class _HubError(ConfigError):
@@ -158,16 +169,13 @@ class _HubError(ConfigError):
 
 
 def _read_check(root: Path, commit: str) -> _Check:
-    with suppress(ConfigError, KeyError, TypeError, ValueError):
-        data = read_json(root / _CHECKS / f"{commit}.json", "list of the model's files")
-        return _Check(list(map(str, data["files"])), float(data["failed_at"]), str(data["error"]))
-    return _Check()
+    return _CHECK.read_or_report(root / _CHECKS / f"{commit}.json") or _Check()
 
 
 def _write_check(root: Path, commit: str, check: _Check) -> None:
     with suppress(ConfigError, OSError):  # the cache may be read-only
         (root / _CHECKS).mkdir(exist_ok=True)
-        write_atomic(root / _CHECKS / f"{commit}.json", json.dumps(check._asdict()), "list of files")
+        _CHECK.write(root / _CHECKS / f"{commit}.json", check)
 
 
 def _incompleteness(repository: str, snapshot: Path, files: list[str], check: _Check) -> str:

@@ -9,22 +9,27 @@ from __future__ import annotations
 import secrets
 import struct
 from collections.abc import Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from frogzmq.errors import ConfigError, IntegrityError
+from frogzmq.base.stored import StoredFormat, UnreadableFile
+from frogzmq.errors import ConfigError, IntegrityError, WireError
 from frogzmq.fabric.keys.keys import KeyPair, format_key, is_key, peer_id_of
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.frames import parse_json
 from frogzmq.fabric.wire.launch import JobSpec, SealedInstruction, StopInstruction
 
 InstructionT = TypeVar("InstructionT", JobSpec, StopInstruction)
 
 SALT_BYTES = 24
+# Queues and job records contain sealed instructions, which can be migrated only when they are opened.
+_FORMATS: dict[type, StoredFormat[Any]] = {
+    JobSpec: StoredFormat(JobSpec, "instruction to launch", remedy="Launch the job again."),
+    StopInstruction: StoredFormat(StopInstruction, "instruction to stop", remedy="Stop the job again."),
+}
 _KEY_BYTES = 32
 _NONCE = bytes(12)  # every key is used once
 
@@ -83,7 +88,10 @@ def open_instruction(keys: KeyPair, sealed: SealedInstruction, kind: type[Instru
         plaintext = ChaCha20Poly1305(grant[:_KEY_BYTES]).decrypt(_NONCE, sealed.ciphertext, None)
     except InvalidTag:
         raise IntegrityError("The instruction cannot be decrypted.") from None
-    instruction = parse_json(kind, plaintext)
+    try:
+        instruction = _FORMATS[kind].parse(plaintext, "The message")
+    except UnreadableFile as error:
+        raise WireError(str(error)) from None
     assert isinstance(instruction, kind)
     return instruction
 

@@ -24,7 +24,7 @@ from support.installation.upgrades import (
     wait_for_worker,
     worker_of,
 )
-from support.installation.wheelhouse import build_wheel
+from support.installation.wheelhouse import RELEASE, RELEASE_PROTOCOL, build_wheel
 from support.running.waiting import wait_until
 
 from frogzmq.fabric.wire.messages import PROTOCOL
@@ -107,7 +107,7 @@ def test_a_machine_behind_a_firewall_is_reached_through_a_relay(lab, wheel):
 @pytest.mark.table("ssh")
 def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_results(lab, wheel, tmp_path):
     try:
-        released = build_wheel(tmp_path, commit="2f4d70e0")
+        released = build_wheel(tmp_path, commit=RELEASE)
     except subprocess.CalledProcessError:
         pytest.skip("the clone lacks the history")
     laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
@@ -134,11 +134,11 @@ def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_result
         machine.write("go", "")
     output = finish(command)
 
-    assert output.count("Upgraded from 0.10.0") == 2, output
+    assert output.count("Upgraded from 0.13.0") == 2, output
     wait_for_jobs(laptop, 6)
     frogzmq(laptop, "logs", "-f", "lines.txt")
     protocols = [int((laptop.home / f"project/runs/{n}/protocol").read_text()) for n in range(1, 7)]
-    assert protocols == [10] * 3 + [PROTOCOL] * 3
+    assert protocols == [RELEASE_PROTOCOL] * 3 + [PROTOCOL] * 3
     assert [frogzmq(machine, "keygen") for machine in (laptop, ws1, ws2)] == keys
     for machine in (ws1, ws2):
         assert build_of(machine) == build_of(laptop)
@@ -148,7 +148,7 @@ def test_workers_of_the_previous_release_are_adopted_with_their_queue_and_result
 
 
 @pytest.mark.table("ssh")
-def test_a_worker_that_0_11_added_keeps_its_state_and_gets_its_logins_gpu(lab, wheel, tmp_path):
+def test_a_worker_older_than_the_previous_release_is_refused_until_it_has_stopped(lab, wheel, tmp_path):
     try:
         released = build_wheel(tmp_path, commit="d2636726")
     except subprocess.CalledProcessError:
@@ -157,7 +157,6 @@ def test_a_worker_that_0_11_added_keeps_its_state_and_gets_its_logins_gpu(lab, w
     laptop.make_environment("env", released)
     python = ws1.make_environment("env")
     ws1.use_fake_systemd()
-    ws1.write(".profile", "export CUDA_VISIBLE_DEVICES=1 XDG_STATE_HOME=~/state XDG_DATA_HOME=~/data\n")
     frogzmq(laptop, "add", "ws1", "--python", python)
     launch = ["run", "--on", "ws1", "--queue", "--detach"]
     frogzmq(laptop, *launch, "--job", "old", "--output", "old", "plain.py", "quick", "old")
@@ -167,7 +166,9 @@ def test_a_worker_that_0_11_added_keeps_its_state_and_gets_its_logins_gpu(lab, w
     key = frogzmq(ws1, "keygen")
     pip_install(laptop, wheel)
 
-    assert "Upgraded from 0.11.0" in frogzmq(laptop, "upgrade", "--on", "all")
+    assert "older than 0.13.0" in frogzmq(laptop, "upgrade", "--on", "all", code=1)
+    ws1.run("systemctl", "--user", "stop", "frogzmq-worker")
+    assert "Upgraded from 0.11.0" in frogzmq(laptop, "add", "ws1")
 
     frogzmq(ws1, "worker", "resume")
     for name, protocol in (("old", 20), ("new", PROTOCOL)):
@@ -175,7 +176,6 @@ def test_a_worker_that_0_11_added_keeps_its_state_and_gets_its_logins_gpu(lab, w
         assert (laptop.home / "project" / name / "protocol").read_text() == str(protocol)
     assert frogzmq(ws1, "keygen") == key
     assert worker_of(ws1).cmdline()[0] == str(python)
-    assert worker_of(ws1).environ()["CUDA_VISIBLE_DEVICES"] == "1"
 
 
 @pytest.mark.table("ssh")

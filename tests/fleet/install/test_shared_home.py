@@ -1,5 +1,6 @@
 """``frogzmq service`` on machines that share their unit files. Neither systemd nor a daemon runs."""
 
+import json
 import os
 from unittest import mock
 
@@ -63,11 +64,11 @@ def test_an_override_from_systemctl_edit_takes_precedence():
 
 
 @pytest.mark.parametrize(("command", "own"), [("uninstall", None), ("install --worker", "all")])
-def test_older_units_stay_on_the_machines_that_have_allowed_a_launcher(home, command, own):
-    systemd.unit_path(WORKER).parent.mkdir(parents=True)
-    for unit in (systemd.UNIT_NAME, WORKER):
-        text = f"{systemd.UNIT_HEADER}[Service]\nEnvironment={GPUS}=1\nNoNewPrivileges=yes\n"
-        systemd.unit_path(unit).write_text(text)
+def test_unlisted_units_stay_on_the_machines_that_have_allowed_a_launcher(home, command, own):
+    """Release 0.13 wrote such a list when it found units that were older than the list."""
+    run("ws1", "service install --worker")
+    unlisted = {systemd.UNIT_NAME: {}, WORKER: {GPUS: "1"}}
+    systemd.hosts_path().write_text(json.dumps({"format": 1, "machines": {}, "unlisted": unlisted}))
     for machine in ("ws1", "off"):
         run(machine, f"worker allow {format_key(load_or_create(home / 'laptop').public)}")
     run("login", "keygen")
@@ -75,4 +76,10 @@ def test_older_units_stay_on_the_machines_that_have_allowed_a_launcher(home, com
     run("ws1", f"service {command}")
 
     assert gpus_after_boot("ws1", "off", "login") == [own, "1", None]
-    assert systemd.unit_setting(WORKER, "NoNewPrivileges") == []
+
+
+def test_the_units_can_be_removed_without_the_list():
+    run("ws1", "service install --worker")
+    systemd.hosts_path().unlink()
+    run("ws1", "service uninstall")
+    assert not systemd.unit_path(WORKER).exists()

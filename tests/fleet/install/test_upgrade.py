@@ -20,7 +20,7 @@ from support.installation.upgrades import (
     wait_for_worker,
     worker_of,
 )
-from support.installation.wheelhouse import NEXT_PROTOCOL, build_wheel
+from support.installation.wheelhouse import NEXT_PROTOCOL, RELEASE, RELEASE_PROTOCOL, build_wheel
 from support.running.waiting import wait_until
 
 from frogzmq.fabric.wire.messages import PROTOCOL
@@ -95,10 +95,11 @@ def test_an_upgrade_to_another_protocol_fails_no_job(lab, wheel, next_wheel):
 
 
 @pytest.mark.table("ssh")
-def test_workers_of_0_12_are_rolled_back_and_upgraded_with_their_queue_and_results(lab, wheel, tmp_path):
-    """That release has another layout, in which ``store`` is a package and ``fleet`` has other modules."""
+def test_workers_of_the_previous_release_are_rolled_back_and_upgraded_with_their_queue_and_results(
+    lab, wheel, tmp_path
+):
     try:
-        released = build_wheel(tmp_path, commit="021a9f00")
+        released = build_wheel(tmp_path, commit=RELEASE)
     except subprocess.CalledProcessError:
         pytest.skip("the clone lacks the history")
     laptop, ws1, ws2 = lab.laptop, lab["ws1"], lab["ws2"]
@@ -133,12 +134,15 @@ def test_workers_of_0_12_are_rolled_back_and_upgraded_with_their_queue_and_resul
         assert "from laptop: finished" in status
 
     worker_main.write_text(source)
-    assert frogzmq(laptop, "upgrade", "--on", "all").count("Upgraded from 0.12.0") == 2
+    assert frogzmq(laptop, "upgrade", "--on", "all").count("Upgraded from 0.13.0") == 2
 
     for machine in (ws1, ws2):
         assert build_of(machine) == build_of(laptop)
         frogzmq(machine, "worker", "resume")
-        for name, protocol in ((f"done-{machine.name}", 25), (f"queued-{machine.name}", PROTOCOL)):
+        for name, protocol in (
+            (f"done-{machine.name}", RELEASE_PROTOCOL),
+            (f"queued-{machine.name}", PROTOCOL),
+        ):
             frogzmq(laptop, "logs", "-f", name)
             assert (laptop.home / "project" / name / "protocol").read_text() == str(protocol)
 

@@ -89,7 +89,7 @@ def test_only_recipients_can_open_an_instruction(keys):
     assert sealing.open_instruction(keys["worker"], sealed, StopInstruction) == STOP
     with pytest.raises(IntegrityError, match="not addressed"):
         sealing.open_instruction(keys["other"], sealed, StopInstruction)
-    with pytest.raises(WireError, match="JobSpec"):
+    with pytest.raises(WireError, match="not a valid instruction to launch"):
         sealing.open_instruction(keys["worker"], sealed, JobSpec)
 
 

@@ -16,9 +16,12 @@ with (pathlib.Path.home() / "started").open("a") as file:
     print(*sys.argv[1:], file=file)
 while sys.argv[1] != "quick" and not (pathlib.Path.home() / "go").exists():
     time.sleep(0.05)
-import frogzmq.wire.messages
+try:
+    from frogzmq.fabric.wire.messages import PROTOCOL
+except ImportError:  # the oldest release under test
+    from frogzmq.wire.messages import PROTOCOL
 pathlib.Path(sys.argv[2]).mkdir(parents=True, exist_ok=True)
-pathlib.Path(sys.argv[2], "protocol").write_text(str(frogzmq.wire.messages.PROTOCOL))
+pathlib.Path(sys.argv[2], "protocol").write_text(str(PROTOCOL))
 """
 # Appended to the worker's main module, it damages the records and then fails, as a bad migration would.
 MIGRATE_AND_FAIL = """

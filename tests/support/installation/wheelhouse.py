@@ -29,9 +29,10 @@ def _raise_protocol(text: str) -> str:
     return re.sub(r"(?m)^PROTOCOL = (\d+)", lambda match: f"PROTOCOL = {int(match[1]) + 1}", text)
 
 
+RELEASE = "927c0397"  # 0.13.0
+RELEASE_PROTOCOL = 30
 NEXT_PROTOCOL: Edits = {
     "frogzmq/fabric/wire/messages/__init__.py": _raise_protocol,
-    "frogzmq/wire/messages/__init__.py": _raise_protocol,
 }
 
 

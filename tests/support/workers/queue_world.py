@@ -26,6 +26,7 @@ from support.workers import virtual_workers
 from support.workers.virtual_workers import Launcher, Task, VirtualWorker, World
 from zmq.utils import z85
 
+from frogzmq.base import stored
 from frogzmq.base.files import Disk, write_atomic
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable, ServiceUnavailable
 from frogzmq.fabric.keys.keys import KeyPair
@@ -35,7 +36,7 @@ from frogzmq.fleet.remote import sealing
 from frogzmq.fleet.remote.snapshots import Snapshot
 from frogzmq.fleet.remote.worker import discovery, job, service, storage
 from frogzmq.fleet.remote.worker.poll_thread import REQUEST_TIMEOUT_S
-from frogzmq.fleet.remote.worker.queue import driver, queued_files
+from frogzmq.fleet.remote.worker.queue import queued_files
 
 LATENCY_S = 0.02
 THREAD_S = 0.6  # the longest that a download or a preparation takes
@@ -216,7 +217,7 @@ class QueueWorld(World):
                 "_fetch",
                 lambda _, needs, digest, item: self.on_download(self.current, [digest]),
             ),
-            (driver, "write_atomic", self._write_queue),
+            (stored, "write_atomic", self._write_stored),
             (discovery, "open_instruction", self._open_instruction),
             (service, "PREVIOUS_JOB_WAIT_S", 0.0),  # waiting would stop all machines
             (service, "total_memory", lambda: 1 << 30),
@@ -228,9 +229,10 @@ class QueueWorld(World):
     def _measure_disk(self, path: Path) -> Disk:
         return Disk(path, 0 if self.current.disk.is_full else TOTAL_BYTES, TOTAL_BYTES, True)
 
-    def _write_queue(self, *arguments: Any, **options: Any) -> None:
-        self.seen["failed write of the queue"] += self.current.disk.is_full
-        write_atomic(*arguments, **options)
+    def _write_stored(self, path: Path, *arguments: Any, **options: Any) -> None:
+        if path.parent.name == "queue":
+            self.seen["failed write of the queue"] += self.current.disk.is_full
+        write_atomic(path, *arguments, **options)
 
     def _open_instruction(self, keys: KeyPair, sealed: launch.SealedInstruction, kind: type) -> Any:
         if (key := (keys.public, sealed.ciphertext)) not in self._opened:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import time
@@ -12,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.core.connections.contact import AMPLE_BPS, State
 from frogzmq.fabric.core.peer import PeerCore
@@ -168,19 +168,16 @@ class EventLog:
 FILE_BYTES = 1 << 20
 CURRENT_FILE = "events.jsonl"
 ROTATED_FILE = "events.1.jsonl"
+_EVENTS = StoredFormat(LogEntry, "event log")
 
 
 def read_log(directory: Path, max_entries: int = 2 * FILE_BYTES) -> list[LogEntry]:
     """Return the most recent entries, oldest first. Lines that a power failure truncated are skipped."""
     lines = list[bytes]()
-    entries = []
     for name in (ROTATED_FILE, CURRENT_FILE):
         with suppress(FileNotFoundError, NotADirectoryError):
             lines += (directory / name).read_bytes().splitlines()
-    for line in lines[-max_entries:]:
-        with suppress(ValueError):
-            entries.append(LogEntry.model_validate(json.loads(line)))
-    return entries
+    return list(_EVENTS.parse_lines(lines[-max_entries:], directory / CURRENT_FILE))
 
 
 class EventFile:

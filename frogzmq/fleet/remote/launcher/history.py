@@ -10,12 +10,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
-from frogzmq.base.files import file_version, locked_directory, write_atomic
+from frogzmq.base.files import file_version, locked_directory
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import DeadlineExceeded, FrogError
-from frogzmq.fabric.client.job_metrics import FILE_NAME, read_metrics
+from frogzmq.fabric.client.job_metrics import FILE_NAME, METRICS, read_metrics
 from frogzmq.fabric.wire.launch import JobMetrics, JobState, JobStatus
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Run
@@ -75,22 +76,23 @@ class Launch(BaseModel):
         return max((run.info.created_at for run in self.runs.values()), default=0.0)
 
 
+HISTORY = StoredFormat(Launch, "history of jobs")
+
+
 def runs_in(launches: Sequence[Launch]) -> list[Run]:
     return [run.as_run() for launch in launches for run in launch.runs.values()]
 
 
 class History:
-    """Reads and writes the launches. One whose file is damaged or has another format counts as missing."""
+    """Reads and writes the launches. One that cannot be read is reported, and never changed."""
 
     def __init__(self, state_dir: Path) -> None:
         self.directory = state_dir / "history"
 
     def launches(self, only: str | None = None) -> list[Launch]:
         """Return the launches, or ``only`` the one with this id, newest first."""
-        found = []
-        for path in self.directory.glob(f"{only[:_NAME_CHARS] if only else '*'}/runs.json"):
-            with suppress(OSError, ValidationError):
-                found.append(Launch.model_validate_json(path.read_bytes()))
+        paths = self.directory.glob(f"{only[:_NAME_CHARS] if only else '*'}/runs.json")
+        found = filter(None, map(HISTORY.read_or_report, paths))
         return sorted(found, key=lambda launch: -launch.created_at)
 
     def version(self) -> set[object]:
@@ -105,11 +107,11 @@ class History:
         """Lock a launch, which may be new, and save any changes. Raises ``FrogError``."""
         directory = self.directory / launch_id[:_NAME_CHARS]
         with locked_directory(directory, "history of jobs", timeout_s, DeadlineExceeded):
-            launch = next(iter(self.launches(launch_id)), None) or Launch(id=launch_id)
+            launch = HISTORY.read(directory / "runs.json") or Launch(id=launch_id)
             before = launch.model_dump_json()
             yield launch
-            if (text := launch.model_dump_json()) != before:
-                write_atomic(directory / "runs.json", text, "history of jobs", private=True)
+            if launch.model_dump_json() != before:
+                HISTORY.write(directory / "runs.json", launch)
 
     def withdraw(self, jobs: Sequence[Job]) -> list[Job]:
         """Record the stop of one launch's jobs whose keepers are offline, and return those jobs."""
@@ -130,8 +132,7 @@ class History:
         return read_metrics(self.directory_of(info, machine))
 
     def save_metrics(self, info: JobStatus, machine: Machine, metrics: JobMetrics) -> None:
-        path = self.directory_of(info, machine) / FILE_NAME
-        write_atomic(path, metrics.model_dump_json(), "metrics of a job", private=True)
+        METRICS.write(self.directory_of(info, machine) / FILE_NAME, metrics)
 
     def directory_of(self, info: JobStatus, machine: Machine) -> Path:
         name = f"{info.id[:_NAME_CHARS]}-{machine.peer}"

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from frogzmq.base.files import describe_os_error
 from frogzmq.base.platform import files
+from frogzmq.base.stored import UnreadableFile
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.fabric.config import state_dir
 from frogzmq.fabric.wire import limits
@@ -66,7 +67,7 @@ class Recorder:
                 launches[launch_id(job.info)].append(job)
         try:
             for launch, its_jobs in launches.items():
-                with suppress(DeadlineExceeded):
+                with suppress(DeadlineExceeded, UnreadableFile):  # the list of jobs reports such a file
                     self._record_launch(launch, its_jobs)
         except (ConfigError, OSError) as error:
             cause = str(error)

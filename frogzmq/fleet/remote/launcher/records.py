@@ -13,13 +13,19 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 from blake3 import blake3
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict
 
-from frogzmq.base.files import describe_os_error, explain_os_errors, locked_directory, write_atomic
+from frogzmq.base.files import (
+    describe_os_error,
+    explain_os_errors,
+    file_version,
+    locked_directory,
+)
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.importing import absolute_path
@@ -170,15 +176,28 @@ DeliveryKind = Literal["output", "others"]  #: A job's results, or its other fil
 RecordT = TypeVar("RecordT", bound=_Record)
 
 
+_LAUNCH = StoredFormat(LaunchRecord, "record of a launch")
+_PROJECT = StoredFormat(ProjectRecord, "record of a launch's project")
+_ROOT = StoredFormat(RootRecord, "record of a working directory")
+_RETURNED = StoredFormat(ReturnedRecord, "record of returned files")
+_AWAITED = StoredFormat(AwaitedRecord, "record of awaited results")
+_DELIVERY = StoredFormat(DeliveryRecord, "record of delivered results")
+_PINS = StoredFormat(_Pins, "record of pinned launches")
+
+
 class Records:
-    """Reads and writes the records. One that is damaged or has another format counts as missing."""
+    """Reads and writes the records.
+
+    One launch's unreadable record is reported. A directory's raises ``UnreadableFile``, because the next
+    launch would replace it, and could then overwrite results.
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self._directory = state_dir / "launches"
         self._pruned: set[str] = set()
 
     def launch(self, job_id: str) -> LaunchRecord | None:
-        return self._read(f"job-{job_id}", LaunchRecord)
+        return _LAUNCH.read_or_report(self._directory / f"job-{job_id}.json")
 
     def save_launch(
         self, job_id: str, root: Path, output: str, paths: Iterable[str], snapshot: str = ""
@@ -201,7 +220,7 @@ class Records:
             existed=directory.exists(),
             snapshot=snapshot,
         )
-        self._write(f"job-{job_id}", record)
+        self._write(f"job-{job_id}", _LAUNCH, record)
 
     def was_deleted(self, job_id: str, full_name: str) -> bool:
         """Return whether the user has deleted or emptied a job's output directory since its launch."""
@@ -219,17 +238,17 @@ class Records:
 
     def project(self, job_id: str) -> ProjectRecord | None:
         """Return the record of a job, or of a sweep for all its lines."""
-        return self._read(f"project-{job_id}", ProjectRecord)
+        return _PROJECT.read_or_report(self._directory / f"project-{job_id}.json")
 
     def save_project(self, job_id: str, record: ProjectRecord) -> None:
         """Record a launch, and await its other files."""
-        self._write(f"project-{job_id}", record)
+        self._write(f"project-{job_id}", _PROJECT, record)
         with self._edit_root(Path(record.root)) as root:
             root.shipped_apart = sorted({*root.shipped_apart, *record.shipped_apart})
             root.awaited = [*root.awaited, job_id][-MAX_AWAITED_LAUNCHES:]
 
     def root(self, root: Path) -> RootRecord | None:
-        return self._read(_name_for("root", root), RootRecord)
+        return self._read(_name_for("root", root), _ROOT)
 
     def settle_other_files(self, root: Path, job_ids: Collection[str]) -> None:
         """Stop awaiting the other files of these jobs or sweeps."""
@@ -242,20 +261,20 @@ class Records:
         with locked_directory(self._directory, "launch records", LOCK_TIMEOUT_S, DeadlineExceeded):
             record = (self.root(root) or RootRecord()).model_copy()
             yield record
-            self._write(_name_for("root", root), record)
+            self._write(_name_for("root", root), _ROOT, record)
 
     def returned(self, directory: Path) -> dict[str, ReturnedFile]:
-        record = self._read(_name_for("returned", directory), ReturnedRecord)
+        record = self._read(_name_for("returned", directory), _RETURNED)
         return dict(record.files) if record else {}
 
     def save_returned(self, directory: Path, returned: dict[str, ReturnedFile]) -> None:
-        self._write(_name_for("returned", directory), ReturnedRecord(files=returned))
+        self._write(_name_for("returned", directory), _RETURNED, ReturnedRecord(files=returned))
 
     def awaited(self, directory: Path) -> AwaitedRecord | None:
-        return self._read(_name_for("awaited", directory), AwaitedRecord)
+        return self._read(_name_for("awaited", directory), _AWAITED)
 
     def save_awaited(self, directory: Path, record: AwaitedRecord) -> None:
-        self._write(_name_for("awaited", directory), record)
+        self._write(_name_for("awaited", directory), _AWAITED, record)
 
     def settle(self, job_id: str) -> None:
         """Stop awaiting a job's results."""
@@ -268,13 +287,13 @@ class Records:
         """Stop awaiting a job's results, and do not remind the user of them."""
         self.settle(job_id)
         if launch := self.launch(job_id):
-            self._write(f"job-{job_id}", launch.model_copy(update={"is_abandoned": True}))
+            self._write(f"job-{job_id}", _LAUNCH, launch.model_copy(update={"is_abandoned": True}))
 
     def delivery(self, directory: Path, kind: DeliveryKind = "output") -> DeliveryRecord:
-        return self._read(_name_for(kind, directory), DeliveryRecord) or DeliveryRecord()
+        return self._read(_name_for(kind, directory), _DELIVERY) or DeliveryRecord()
 
     def save_delivery(self, directory: Path, record: DeliveryRecord, kind: DeliveryKind = "output") -> None:
-        self._write(_name_for(kind, directory), record)
+        self._write(_name_for(kind, directory), _DELIVERY, record)
 
     def result_directories(self) -> Callable[[Path], bool]:
         """Return a test for whether a directory, given without links, has received results."""
@@ -290,19 +309,20 @@ class Records:
                 digest for digest, entry in entries.items() if entry and (digest in ours or not entry.pinned)
             ]
             launches[job_id] = _PinnedLaunch(pinned_at=time.time(), digests=new)
-            self._write("pins", _Pins(launches=launches))  # first, so that a crash leaves no unknown pin
+            # First, so that a crash leaves no unknown pin.
+            self._write("pins", _PINS, _Pins(launches=launches))
             for digest in new:
                 store.pin(digest)
 
     def unpin(self, store: Store, job_id: str) -> None:
-        if job_id in (self._read("pins", _Pins) or _Pins()).launches:
+        if job_id in (self._read("pins", _PINS) or _Pins()).launches:
             with self._edit_pins(store) as launches:
                 launches.pop(job_id, None)
 
     @contextmanager
     def _edit_pins(self, store: Store) -> Iterator[dict[str, _PinnedLaunch]]:
         with locked_directory(self._directory, "launch records", LOCK_TIMEOUT_S, DeadlineExceeded):
-            launches = dict((self._read("pins", _Pins) or _Pins()).launches)
+            launches = dict((self._read("pins", _PINS) or _Pins()).launches)
             before = _pinned_digests(launches)
             yield launches
             newest = list(launches.items())[-MAX_PINNED_LAUNCHES:]
@@ -310,19 +330,17 @@ class Records:
             for digest in before - _pinned_digests(kept):
                 if store.entry(digest) is not None:
                     store.unpin(digest)
-            self._write("pins", _Pins(launches=kept))
+            self._write("pins", _PINS, _Pins(launches=kept))
 
-    def _read(self, name: str, kind: type[RecordT]) -> RecordT | None:
-        try:
-            return cast(RecordT, _parse(kind, (self._directory / f"{name}.json").read_bytes()))
-        except (OSError, ValidationError):
-            return None
+    def _read(self, name: str, stored: StoredFormat[RecordT]) -> RecordT | None:
+        path = self._directory / f"{name}.json"
+        return cast("RecordT | None", _read_version(stored, path, file_version(path)))
 
-    def _write(self, name: str, record: _Record) -> None:
+    def _write(self, name: str, stored: StoredFormat[RecordT], record: RecordT) -> None:
         with explain_os_errors(f"Cannot store the launch record in {self._directory}", self._directory):
             files.make_private_dir(self._directory)
-        path = self._directory / f"{name}.json"
-        write_atomic(path, record.model_dump_json(), "launch record", private=True)
+        stored.write(self._directory / f"{name}.json", record)
+        _read_version.cache_clear()  # the new file can have the same inode, time and size
         self._prune(kind=name.partition("-")[0])
 
     def _prune(self, kind: str) -> None:
@@ -336,9 +354,9 @@ class Records:
 
 
 @lru_cache(maxsize=8)
-def _parse(kind: type[_Record], data: bytes) -> _Record:
+def _read_version(stored: StoredFormat[Any], path: Path, version: object) -> object:
     """Return a record that callers must not change. A command reads the large ones several times."""
-    return kind.model_validate_json(data)
+    return stored.read(path)
 
 
 def _name_for(kind: str, directory: Path) -> str:

@@ -106,7 +106,7 @@ def _digests(package: Path) -> dict[Path, bytes]:
 def _protocol(package: Path) -> int | None:
     """Read the protocol version from the source code. Return None while that file is being replaced."""
     with suppress(OSError):
-        source = (package / "wire/messages/__init__.py").read_bytes()
+        source = (package / "fabric/wire/messages/__init__.py").read_bytes()
         if match := re.search(rb"(?m)^PROTOCOL = (\d+)", source):
             return int(match[1])
     return None

@@ -38,7 +38,7 @@ from frogzmq.fleet.remote.worker.processes import (
 from frogzmq.fleet.remote.worker.records import JobRecord, visible_arguments
 from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
 
-logger = logging.getLogger("frogzmq.remote.worker.job")
+logger = logging.getLogger(__name__)
 
 SUSPEND_TIMEOUT_S = 5.0
 MAX_EXPORTED = 16  # digests in a record

@@ -71,4 +71,4 @@ def has_worker_with_other_protocol(state: Path) -> bool:
 
 
 def _names_this_protocol(fd: int) -> bool:
-    return os.read(fd, 1) == bytes([PROTOCOL])  # workers of protocol 3 leave the file empty
+    return os.read(fd, 1) == bytes([PROTOCOL])

@@ -31,7 +31,7 @@ from frogzmq.fleet.remote.worker.service import Worker
 from frogzmq.fleet.remote.worker.settings import Policy, WorkerSettings, describe_allowed, worker_dir
 from frogzmq.fleet.remote.worker.workspace import Resources
 
-logger = logging.getLogger("frogzmq.remote.worker.main")
+logger = logging.getLogger(__name__)
 
 TICK_S = 0.25
 MAINTENANCE_INTERVAL_S = 1.0

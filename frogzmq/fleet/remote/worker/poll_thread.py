@@ -24,7 +24,7 @@ from frogzmq.fleet.remote.worker.discovery import MAX_POLLED, POLL_INTERVAL_S, P
 from frogzmq.fleet.remote.worker.polling import Poller
 from frogzmq.fleet.remote.worker.service import Worker
 
-logger = logging.getLogger("frogzmq.remote.worker.poll_thread")
+logger = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 4.0
 

@@ -6,10 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
-from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.keys.keys import peer_id_of
@@ -85,10 +85,9 @@ class JobRecord(BaseModel):
 
     @classmethod
     def load(cls, directory: Path) -> JobRecord | None:
-        """Return None if the record is missing, damaged or of another format."""
+        """Return None if the record is missing, or after reporting that it is unreadable."""
         for outcome, path in _paths(directory).items():
-            with suppress(OSError, ValidationError):
-                record = cls.model_validate_json(path.read_bytes())
+            if record := _JOB.read_or_report(path):
                 record.outcome = record.outcome or outcome
                 return record
         return None
@@ -106,7 +105,7 @@ class JobRecord(BaseModel):
         """Raise ``ConfigError`` if the file cannot be written. The outcome is recorded even then."""
         paths = _paths(directory)
         try:
-            write_atomic(paths[None], self.model_dump_json(), "job's record", private=True)
+            _JOB.write(paths[None], self)
             if self.outcome is not None:  # a copy that was renamed below still has the variables
                 with suppress(OSError):
                     files.remove(paths[self.outcome])
@@ -114,6 +113,11 @@ class JobRecord(BaseModel):
             with suppress(OSError):  # renaming needs no space, and a job that has ended must never run again
                 files.replace(paths[None], paths[self.outcome])
             raise
+
+
+_JOB = StoredFormat(
+    JobRecord, "record of a worker's job", remedy="The job is left out, and its files stay beside that file."
+)
 
 
 def _paths(directory: Path) -> dict[JobState | None, Path]:
@@ -131,12 +135,13 @@ class HomeRecord(BaseModel):
 
     @classmethod
     def load(cls, home: Path) -> HomeRecord:
-        with suppress(OSError, ValidationError):
-            return cls.model_validate_json((home / HOME_RECORD).read_bytes())
-        return cls()
+        return _HOME.read_or_report(home / HOME_RECORD) or cls()
 
     def save(self, home: Path) -> None:
-        write_atomic(home / HOME_RECORD, self.model_dump_json(), "record of the project's home", private=True)
+        _HOME.write(home / HOME_RECORD, self)
+
+
+_HOME = StoredFormat(HomeRecord, "record of a project's home", remedy="The home is filled again.")
 
 
 class _PastJobsFile(BaseModel):
@@ -144,15 +149,16 @@ class _PastJobsFile(BaseModel):
     ids: list[str] = []
 
 
+_PAST_JOBS = StoredFormat(_PastJobsFile, "list of past jobs")
+
+
 class PastJobs:
     """The ids of jobs that were pruned, or stopped before they arrived. They can never start again."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "past-jobs.json"
-        self._ids: dict[str, None] = {}  # oldest first
+        self._ids = dict.fromkeys((_PAST_JOBS.read(self._path) or _PastJobsFile()).ids)  # oldest first
         self._is_saved = True
-        with suppress(OSError, ValidationError):
-            self._ids = dict.fromkeys(_PastJobsFile.model_validate_json(self._path.read_bytes()).ids)
 
     def __contains__(self, job_id: str) -> bool:
         # Of a job whose record is damaged, only the name of the directory is known.
@@ -168,7 +174,6 @@ class PastJobs:
         """Return whether the file is up to date. On a full disk, it may not be."""
         if not self._is_saved:
             with suppress(ConfigError):
-                text = _PastJobsFile(ids=list(self._ids)).model_dump_json()
-                write_atomic(self._path, text, "list of past jobs", private=True)
+                _PAST_JOBS.write(self._path, _PastJobsFile(ids=list(self._ids)))
                 self._is_saved = True
         return self._is_saved

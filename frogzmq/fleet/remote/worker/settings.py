@@ -15,17 +15,16 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
-from frogzmq.base.files import MAX_JSON_BYTES, file_version, locked_directory, parse_json, write_atomic
+from frogzmq.base.files import MAX_JSON_BYTES, file_version, locked_directory
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import as_settings
 from frogzmq.fabric.keys.keys import peer_id_of
 from frogzmq.fabric.keys.known_hosts import Key, KnownHost, KnownHosts
 from frogzmq.fleet.remote.hours import Hours
 
 LOCK_TIMEOUT_S = 10.0
 DRAINING_TEXT = "The worker is draining, and takes no new jobs until its owner runs `frogzmq worker resume`."
-_DESCRIPTION = "worker's settings"
 
 
 def worker_dir(state: Path) -> Path:
@@ -72,6 +71,9 @@ class WorkerSettings(BaseModel):
         return ""
 
 
+_SETTINGS = StoredFormat(WorkerSettings, "file of a worker's settings", indent=1)
+
+
 class SettingsFile:
     """Reads and edits the settings. Any problem with the file raises ``ConfigError``."""
 
@@ -86,13 +88,13 @@ class SettingsFile:
         except FileNotFoundError:
             return WorkerSettings()
         except OSError as error:
-            raise ConfigError(f"Cannot read the {_DESCRIPTION} from {self.path}: {error.strerror}.") from None
+            raise ConfigError(f"Cannot read {self.path}: {error.strerror}.") from None
         if not (access.is_own and access.is_private):
             raise ConfigError(
                 f"Other users can access {self.path}, which lists the machines that may run code here. Check "
                 f"its content, then run: {files.make_private_command(self.path)}"
             )
-        settings = as_settings(str(self.path), parse_json(data, self.path, "settings file"), WorkerSettings)
+        settings = _SETTINGS.parse(data, self.path)
         if settings.hours:
             try:
                 Hours.parse(settings.hours)
@@ -103,14 +105,12 @@ class SettingsFile:
     @contextmanager
     def edit(self) -> Iterator[WorkerSettings]:
         """Lock the file and yield the settings. Changes are saved, unless the block raises."""
-        with locked_directory(self.path.parent, _DESCRIPTION, LOCK_TIMEOUT_S):
+        with locked_directory(self.path.parent, "worker's settings", LOCK_TIMEOUT_S):
             settings = self.read()
             original = settings.model_copy(deep=True)
             yield settings
             if settings != original:
-                omitted = None if settings.draining else {"draining"}  # older releases refuse this field
-                text = settings.model_dump_json(indent=1, exclude=omitted)
-                write_atomic(self.path, text + "\n", _DESCRIPTION, private=True)
+                _SETTINGS.write(self.path, settings)
 
 
 class Policy:

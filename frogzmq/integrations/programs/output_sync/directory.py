@@ -21,8 +21,9 @@ from itertools import islice
 from operator import attrgetter
 from pathlib import Path
 
-from frogzmq.base.files import disk_of, write_atomic
+from frogzmq.base.files import disk_of
 from frogzmq.base.platform import files, processes
+from frogzmq.base.stored import StoredFormat
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import job_files_dir
@@ -38,8 +39,9 @@ from frogzmq.integrations.programs.output_sync.assembly import Assembly
 from frogzmq.integrations.programs.output_sync.locks import find_in_use
 from frogzmq.integrations.programs.output_sync.merging import Entries
 
-logger = logging.getLogger("frogzmq.programs.output_sync.directory")
+logger = logging.getLogger(__name__)
 
+_SNAPSHOT = StoredFormat(SyncRecord, "synchronized snapshot")
 THREADS = 5  # one of them runs a phase, and hands out chunks to the others
 BATCH_CHUNKS = 1024  # are queued for the threads at a time
 SPACE_FACTOR = 3  # new files need space in the store, in the directory, and for the program's next save
@@ -68,10 +70,8 @@ class SyncedDirectory:
         self.bundle_name = f"synchronized output of job {job_dir.name}"
         self.store = store
         self.threads = ThreadPoolExecutor(THREADS, "frogzmq-sync")
-        self.record = SyncRecord()
         self._record_path = job_dir / "sync.json"
-        with suppress(FileNotFoundError):
-            self.record = SyncRecord.model_validate_json(self._record_path.read_bytes())
+        self.record = _SNAPSHOT.read(self._record_path) or SyncRecord()
         shipped = self.record.shipped
         self.entries = dict.fromkeys(shipped.keys() - self.record.deleted, SHIPPED) | self.record.entries
         self.in_use: set[str] = set()
@@ -212,7 +212,7 @@ class SyncedDirectory:
 
     def save(self, record: SyncRecord) -> None:
         """Replace the snapshot. Its bundle must be pinned."""
-        write_atomic(self._record_path, record.model_dump_json(), "synchronized snapshot", private=True)
+        _SNAPSHOT.write(self._record_path, record)
         self.record = record
 
     def advance(self, entries: Entries, local: frozenset[str], bundle: str) -> None:

@@ -33,7 +33,7 @@ from frogzmq.integrations.programs.output_sync.directory import SyncedDirectory
 from frogzmq.integrations.programs.output_sync.locks import find_in_use
 from frogzmq.integrations.programs.output_sync.merging import Changes, Entries, find_changes, merge
 
-logger = logging.getLogger("frogzmq.programs.output_sync.exchange")
+logger = logging.getLogger(__name__)
 
 Gather: TypeAlias = Callable[[str], list[str]]  #: An all-gather among the job's ranks.
 

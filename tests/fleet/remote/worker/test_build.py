@@ -24,7 +24,7 @@ from frogzmq.fabric.wire.launch import Done, JobState, QueueRequest
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fleet.remote.worker.build import SCAN_INTERVAL_S, Build
 
-PROTOCOL_FILE = "frogzmq/wire/messages/__init__.py"
+PROTOCOL_FILE = "frogzmq/fabric/wire/messages/__init__.py"
 SOURCE = {"frogzmq/__init__.py": b"", PROTOCOL_FILE: b"PROTOCOL = 1\n"}
 INSTALLED = SOURCE | {"frogzmq-1.dist-info/METADATA": b"Name: frogzmq\n"}
 TIMES = itertools.count(0, SCAN_INTERVAL_S)

@@ -1,6 +1,5 @@
 """A draining worker finishes its jobs and takes no new ones. The tests run in virtual time."""
 
-import json
 from contextlib import contextmanager
 
 import pytest
@@ -14,7 +13,6 @@ from frogzmq.fabric.wire.launch import ReserveRequest
 from frogzmq.fleet.remote.launcher.placement import Demand, place, place_in_queue
 from frogzmq.fleet.remote.worker.lock import UPGRADE_LOCK_NAME
 from frogzmq.fleet.remote.worker.queue.roster import LOSS_S
-from frogzmq.fleet.remote.worker.settings import SettingsFile
 
 
 @pytest.fixture
@@ -117,9 +115,7 @@ def test_a_launcher_leaves_the_worker_out(world, is_elastic):
     assert (queued.keeper, queued.addressed) == (b, [b, c, a])
 
 
-def test_older_releases_can_read_the_settings_after_a_drain(world):
+def test_the_status_names_a_drain(world):
     a = world.workers[0]
     with drained(a):
         assert "is draining" in frogzmq(a.state, "worker", "status", code=1)
-    stored = json.loads(SettingsFile(a.state).path.read_text())
-    assert stored.keys() == {"format", "allowed", "trust_versions", "hours", "paused"}

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Any, Literal
 
-from pydantic import BaseModel, Field, RootModel
+from pydantic import BaseModel
 
-from frogzmq.base.types import PeerId
-from frogzmq.fabric.wire import launch, limits
+from frogzmq.base.stored import StoredFormat
+from frogzmq.fabric.wire import limits
 from frogzmq.fleet.remote.worker.queue.entries import Entry
 
 
@@ -18,35 +18,19 @@ class Batch(BaseModel):
     entries: list[Entry]
 
 
-class _Format1Entry(Entry):
-    assigned: list[PeerId]
-    receipts: dict[PeerId, launch.AssignmentStatus]
-    outcome: launch.JobState | None
-    reason: str
-    stop: launch.SealedInstruction | None
-
-    def migrated(self) -> Entry:
-        records = (
-            [launch.AssignmentRecord(workers=self.assigned, receipts=self.receipts)] if self.assigned else []
-        )
-        reason = limits.clip(self.reason)
-        return self.merged(
-            launch.QueueProgress(assignments=records, outcome=self.outcome, reason=reason, stop=self.stop)
-        )
+def _group_progress(batch: dict[str, Any]) -> dict[str, Any]:
+    """Migrate format 1, in which a job had at most one assignment."""
+    for entry in batch["entries"]:
+        assignment = {"workers": entry["assigned"], "receipts": entry["receipts"]}
+        entry["progress"] = {
+            "assignments": [assignment] if entry["assigned"] else [],
+            "outcome": entry["outcome"],
+            "reason": limits.clip(entry["reason"]),
+            "stop": entry["stop"],
+        }
+    return batch
 
 
-class _Format1Batch(BaseModel):
-    format: Literal[1]
-    entries: list[_Format1Entry]
-
-
-class _AnyBatch(RootModel[Annotated[Batch | _Format1Batch, Field(discriminator="format")]]):
-    pass
-
-
-def parse_batch(data: bytes) -> list[Entry]:
-    """Return the entries of a file in any format, or raise ``ValidationError``."""
-    batch = _AnyBatch.model_validate_json(data).root
-    if isinstance(batch, Batch):
-        return batch.entries
-    return [entry.migrated() for entry in batch.entries]
+QUEUE = StoredFormat(
+    Batch, "queue", version=2, steps={1: _group_progress}, remedy="The jobs in it will not run."
+)

@@ -8,10 +8,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from pathlib import Path
 
-from pydantic import ValidationError
-
-from frogzmq.base.files import describe_os_error, write_atomic
+from frogzmq.base.files import describe_os_error
 from frogzmq.base.platform import files
+from frogzmq.base.stored import UnreadableFile
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire import limits
@@ -26,7 +25,7 @@ from frogzmq.fabric.wire.launch import (
     SealedInstruction,
 )
 from frogzmq.fleet.remote.worker.job import JobContext
-from frogzmq.fleet.remote.worker.queue.batches import Batch, parse_batch
+from frogzmq.fleet.remote.worker.queue.batches import QUEUE, Batch
 from frogzmq.fleet.remote.worker.queue.entries import Entry
 from frogzmq.fleet.remote.worker.queue.forwarding import ForwardedStops
 from frogzmq.fleet.remote.worker.queue.keeper import Keeper
@@ -63,9 +62,11 @@ class JobQueue:
     def _load(self) -> Iterator[Entry]:
         for path in self._directory.glob("[!.]*.json"):
             try:
-                yield from parse_batch(path.read_bytes())
-            except (OSError, ValidationError):
-                self._context.announce("warning", f"Cannot read {path}. The jobs in it will not run.")
+                batch = QUEUE.read(path) or Batch(entries=[])
+            except UnreadableFile as error:
+                self._context.announce("warning", str(error))
+            else:  # merging removes the variables that no worker needs
+                yield from (entry.merged(QueueProgress()) for entry in batch.entries)
 
     def begin(self, me: PeerId) -> None:
         self._keeper.me = me
@@ -246,7 +247,7 @@ class JobQueue:
         try:
             files.make_private_dir(self._directory)
             if entries:
-                write_atomic(path, Batch(entries=entries).model_dump_json(), "queue", private=True)
+                QUEUE.write(path, Batch(entries=entries))
             else:
                 files.remove(path)
             files.sync_directory(self._directory)

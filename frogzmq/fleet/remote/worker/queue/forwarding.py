@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
-from frogzmq.base.files import write_atomic
+from frogzmq.base.stored import StoredFormat
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire import limits
@@ -22,14 +22,15 @@ class _StopsFile(BaseModel):
     stops: dict[PeerId, dict[str, SealedInstruction]] = {}  # by keeper and job
 
 
+_STOPS = StoredFormat(_StopsFile, "list of forwarded stops")
+
+
 class ForwardedStops:
     """The instructions that this worker sends with its polls, until their keepers have stored them."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "forwarded-stops.json"
-        self._stops: dict[PeerId, dict[str, SealedInstruction]] = {}
-        with suppress(OSError, ValidationError):
-            self._stops = _StopsFile.model_validate_json(self._path.read_bytes()).stops
+        self._stops = (_STOPS.read(self._path) or _StopsFile()).stops
 
     def add(self, keeper: PeerId, new: Mapping[str, SealedInstruction]) -> None:
         """Store instructions by job id. Raises ``ConfigError`` if they would not survive a restart."""
@@ -48,5 +49,4 @@ class ForwardedStops:
             self._save()
 
     def _save(self) -> None:
-        text = _StopsFile(stops=self._stops).model_dump_json()
-        write_atomic(self._path, text, "stop instructions", private=True)
+        _STOPS.write(self._path, _StopsFile(stops=self._stops))
