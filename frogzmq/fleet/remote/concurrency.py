@@ -7,6 +7,7 @@ from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 T = TypeVar("T")
 
@@ -17,27 +18,20 @@ class KeyLocks:
     """One lock for each key, for the threads of this process. The locks are not reentrant."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
-        self._held: set[Hashable] = set()
+        self._guard = threading.Lock()
+        self._locks: WeakValueDictionary[Hashable, threading.Lock] = WeakValueDictionary()
 
     @contextmanager
     def hold(self, key: Hashable, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Lock ``key``. While another thread has it, ``on_wait`` is called often, and may raise to cancel."""
-        while not self._acquire(key):
+        with self._guard:
+            lock = self._locks.setdefault(key, threading.Lock())
+        while not lock.acquire(timeout=POLL_INTERVAL_S):
             on_wait()
         try:
             yield
         finally:
-            with self._changed:
-                self._held.remove(key)
-                self._changed.notify_all()
-
-    def _acquire(self, key: Hashable) -> bool:
-        with self._changed:
-            is_free = self._changed.wait_for(lambda: key not in self._held, POLL_INTERVAL_S)
-            if is_free:
-                self._held.add(key)
-            return is_free
+            lock.release()
 
 
 def in_background(work: Callable[[], T]) -> Future[T]:

@@ -24,7 +24,7 @@ from pathlib import Path
 from packaging.specifiers import SpecifierSet
 
 from frogzmq.base.files import DISK_FULL_ERRNOS
-from frogzmq.base.platform import processes, signals
+from frogzmq.base.platform import processes
 from frogzmq.base.platform.files import remove, remove_tree
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.fabric.config import auxiliary_environment
@@ -36,6 +36,7 @@ from frogzmq.fleet.remote.dependencies.requirements import Dependency, Requireme
 from frogzmq.fleet.remote.dependencies.uv_command import write_lines
 
 POLL_INTERVAL_S = 0.05
+KILL_GRACE_S = 2.0
 MAX_QUOTED_CHARS = 4000
 _PLACEHOLDER_MARK = "FROGZMQ_PLACEHOLDER"
 _CODE_SUFFIXES = (".py", ".so", ".pyd", ".dylib", ".dll")
@@ -282,7 +283,8 @@ class Installation:
                         f"uv reported:\n{_tail(path)}"
                     )
         finally:
-            _kill_tree(process)
+            if process.poll() is None:  # also end the builds that uv has started
+                processes.terminate([process, *processes.descendants_of(process.pid)], KILL_GRACE_S)
         return process.returncode == 0, _tail(path)
 
 
@@ -329,13 +331,3 @@ def _write_placeholder(site: Path, name: str, version: str, lines: list[str]) ->
 def _tail(path: Path) -> str:
     text = re.sub(r"(?m)^Using Python .*\n", "", path.read_text("utf-8", "replace"))
     return text.strip()[-MAX_QUOTED_CHARS:]
-
-
-def _kill_tree(process: subprocess.Popen[bytes]) -> None:
-    """Kill uv and the builds that it has started, unless it has exited."""
-    if process.poll() is None:
-        descendants = processes.descendants_of(process.pid)
-        process.kill()
-        for pid in descendants:
-            signals.send(pid, signals.KILL)
-        process.wait()
