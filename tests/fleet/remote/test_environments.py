@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -174,6 +175,29 @@ def test_failures_quote_uv_and_leave_nothing_behind(worker: Worker) -> None:
         worker.prepare(f"lib==1.0 --hash=sha256:{'0' * 64}")
     assert worker.entries() == []
     assert added(worker.prepare(f"lib==1.0 --hash=sha256:{digest}")) == ["lib-1.0"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "-i https://me:${TOKEN}@127.0.0.1:port/simple",
+        "-i http://CLOSED/${TOKEN}/simple",
+        "-f http://CLOSED/?token=${TOKEN}",
+        "lib @ http://CLOSED/${TOKEN}/lib-1-py3-none-any.whl",
+        "lib @ http://me:top-secret@CLOSED/not-an-archive",
+        "-r http://me:top-secret@CLOSED/more.txt",
+    ],
+)
+def test_failures_do_not_show_credentials(worker: Worker, line: str) -> None:
+    del worker.env["UV_OFFLINE"]
+    worker.env |= {"TOKEN": "top-secret", "UV_HTTP_RETRIES": "0", "NO_PROXY": "*"}
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        line = line.replace("CLOSED", f"127.0.0.1:{closed.getsockname()[1]}")
+        (worker.root / "requirements.txt").write_text(f"{line}\nlib")
+        with pytest.raises(ConfigError, match="127.0.0.1|must name a local file") as error:
+            worker.prepare()
+    assert "secret" not in str([error.value, *worker.messages])
 
 
 def test_another_python_version_is_refused(worker: Worker) -> None:

@@ -109,7 +109,7 @@ class Installation:
             if not succeeded:
                 self.warnings.append(
                     f"Warning: The job may lack the metadata and console scripts of {', '.join(named)}. "
-                    f"uv reported:\n{output}"
+                    f"uv reported:\n{self._quote(output)}"
                 )
 
     def _install_worker_commands(self) -> None:
@@ -204,8 +204,11 @@ class Installation:
             raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
         raise ConfigError(
             f"Cannot install the dependencies in {self._wanted.source or 'the working directory'}. "
-            f"uv reported:\n{output}"
+            f"uv reported:\n{self._quote(output)}"
         ) from (OSError(codes[0], os.strerror(codes[0])) if codes else None)
+
+    def _quote(self, output: str) -> str:
+        return uv_command.without_credentials(output, self._wanted, self.env)[-MAX_QUOTED_CHARS:]
 
     def _with_copy(self, item: Dependency) -> Dependency:
         """Build a source directory from a copy, because builds leave files in it."""
@@ -267,7 +270,7 @@ class Installation:
             process = subprocess.Popen(
                 [*command, f"--python={interpreter(self.directory)}", *arguments],
                 cwd=self._scratch,
-                env=auxiliary_environment(env),
+                env=auxiliary_environment(env) | {"UV_NO_WRAP": "1"},  # so that no URL is split
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -280,12 +283,12 @@ class Installation:
                     raise DeadlineExceeded(
                         f"Installing the dependencies in {self._wanted.source} took more than "
                         f"{self.timeout_s:g} s. Check the worker's connection to the package index. "
-                        f"uv reported:\n{_tail(path)}"
+                        f"uv reported:\n{self._quote(_read_output(path))}"
                     )
         finally:
             if process.poll() is None:  # also end the builds that uv has started
                 processes.terminate([process, *processes.descendants_of(process.pid)], KILL_GRACE_S)
-        return process.returncode == 0, _tail(path)
+        return process.returncode == 0, _read_output(path)
 
 
 def _find_uv() -> str:
@@ -328,6 +331,5 @@ def _write_placeholder(site: Path, name: str, version: str, lines: list[str]) ->
     write_lines(directory / "RECORD", (f"{directory.name}/{file},," for file in files))
 
 
-def _tail(path: Path) -> str:
-    text = re.sub(r"(?m)^Using Python .*\n", "", path.read_text("utf-8", "replace"))
-    return text.strip()[-MAX_QUOTED_CHARS:]
+def _read_output(path: Path) -> str:
+    return re.sub(r"(?m)^Using Python .*\n", "", path.read_text("utf-8", "replace")).strip()

@@ -150,7 +150,7 @@ class _Reader:
     def _read_option(self, option: str, value: str, base: Path, constraints: bool) -> None:
         if option in ("--requirement", "--constraint"):
             if is_remote(value):
-                raise ValueError(f"{option} must name a local file. Download {value} into the project")
+                raise ValueError(f"{option} must name a local file. Download it into the project")
             self._read_file(self._path(value, base), constraints=constraints or option == "--constraint")
         elif option == "--find-links" and not is_remote(value):
             self.result.local_indexes.append(self._path(value, base, self._root))

@@ -31,6 +31,7 @@ _UV_OPTIONS = {
     "--prefer-binary": "",
     "--require-hashes": "",
 }
+_VARIABLE = re.compile(r"\$\{(\w+)\}")
 
 
 def arguments(wanted: Requirements, env: Mapping[str, str], scratch: Path) -> list[str]:
@@ -72,7 +73,7 @@ def _index_options(wanted: Requirements, env: Mapping[str, str]) -> list[str]:
     options = []
     for option in wanted.options:
         name, equals, value = option.partition("=")
-        value = re.sub(r"\$\{(\w+)\}", lambda match: env.get(match[1], match[0]), value)
+        value = _VARIABLE.sub(lambda match: env.get(match[1], match[0]), value)
         options.append(_UV_OPTIONS.get(name, name) + equals + value)
     # An option replaces uv's variable, but it adds to pip's.
     links = [*env.get("PIP_FIND_LINKS", "").split(), *filter(None, env.get("UV_FIND_LINKS", "").split(","))]
@@ -109,6 +110,20 @@ def variables(wanted: Requirements, env: Mapping[str, str]) -> dict[str, str]:
         result.pop("UV_INDEX_URL", None)
         result.pop("UV_DEFAULT_INDEX", None)
     return result
+
+
+def without_credentials(output: str, wanted: Requirements, env: Mapping[str, str]) -> str:
+    """Hide the logins in the URLs that uv prints, and the variables that the requirements put into them."""
+    written = [*wanted.options, *map(str, (*wanted.dependencies, *wanted.constraints, *wanted.overrides))]
+    references = {env.get(match[1]): match[0] for match in _VARIABLE.finditer(" ".join(written))}
+
+    def hide(match: re.Match[str]) -> str:
+        url = match[0]
+        for value in sorted(filter(None, references), key=len, reverse=True):
+            url = url.replace(value, references[value])
+        return re.sub(r"://[^/]*@", "://****@", url)
+
+    return re.sub(r"\S*://\S+", hide, output)
 
 
 def is_set(env: Mapping[str, str], name: str) -> bool:
