@@ -20,11 +20,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from blake3 import blake3
+from pydantic import BaseModel
 
-from frogzmq.base.files import explain_os_errors, read_json, write_atomic
+from frogzmq.base.files import explain_os_errors, file_version
 from frogzmq.base.platform import files
+from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.fabric.wire.launch import LocalEnvironment
 from frogzmq.fleet.local.scripts import find_command
@@ -42,7 +45,6 @@ from frogzmq.fleet.remote.project import select_files
 
 __all__ = ["Canceled", "clean", "prepare", "require_command", "shrink", "variables"]
 
-FORMAT = 2
 INSTALL_TIMEOUT_S = 3600.0
 LOCK_TIMEOUT_S = 60.0
 MAX_ENTRIES = 16
@@ -149,7 +151,7 @@ def shrink(cache_dir: Path) -> bool:
         return False
     with _locked(cache_dir):
         unused = [entry for entry in cache_dir.glob(_ENTRY_PATTERN) if not _is_held(entry)]
-        unused.sort(key=lambda entry: record.used_at if (record := _read_record(entry)) else 0.0)
+        unused.sort(key=_used_at)
         victims = unused[: max(len(unused) // 2, 1)]
         for entry in victims:
             files.remove(entry / _READY)
@@ -201,19 +203,24 @@ def _build(installation: installer.Installation, wanted: Requirements, sources: 
             warnings += warnings_about(package, base)
     tree = os.walk(files.extended_path(entry))  # uv installs files whatever the length of their paths
     size = sum(os.lstat(Path(parent, name)).st_size for parent, _, names in tree for name in names)
-    record = {
-        "format": FORMAT,
-        "has_interpreter": has_interpreter,
-        "size": size,
-        "warnings": warnings + installation.warnings,
-        "sources": {name: sources.digest(name) for name in installation.copied_sources},
-    }
-    write_atomic(entry / _READY, json.dumps(record), "description of the environment")
+    record = _Record(
+        has_interpreter=has_interpreter,
+        size=size,
+        warnings=warnings + installation.warnings,
+        sources={name: sources.digest(name) for name in installation.copied_sources},
+    )
+    _RECORD.write(entry / _READY, record)
 
 
 def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
     """Hash what determines the environment, apart from ``root`` and the code in source directories."""
-    parts: list[object] = [FORMAT, base.fingerprint(), wanted.source, wanted.options, wanted.settings]
+    parts: list[object] = [
+        _RECORD.version,
+        base.fingerprint(),
+        wanted.source,
+        wanted.options,
+        wanted.settings,
+    ]
     for items in (wanted.dependencies, wanted.constraints, wanted.overrides):
         rows = [
             [item.applies(), str(item), item.hashes, item.source, item.is_editable, item.is_from_conda]
@@ -243,27 +250,32 @@ def _digest_files(root: Path, paths: Sequence[Path]) -> str:
 
 
 # ------------------------------------------------------------------------------------------ the cache
-@dataclasses.dataclass(frozen=True)
-class _Record:
+class _Record(BaseModel, defer_build=True):
     """The content of ``ready.json``."""
 
+    format: Literal[2] = 2
     has_interpreter: bool  # False if the worker's own environment has everything
     size: int
     warnings: list[str]
     sources: dict[str, str]  # the digests of the directories whose code was copied into the environment
-    used_at: float
+
+
+_RECORD = StoredFormat(
+    _Record, "description of an environment", version=2, remedy="It is built again.", uses_python_json=True
+)
 
 
 def _read_record(entry: Path) -> _Record | None:
     """Return None if the entry is incomplete or damaged."""
-    with suppress(ConfigError, OSError, KeyError, TypeError, ValueError):
-        data = read_json(entry / _READY, "description of the environment")
-        is_intact = not data["has_interpreter"] or installer.interpreter(entry).exists()
-        if data["format"] == FORMAT and is_intact:
-            used_at = (entry / _READY).stat().st_mtime
-            size, warnings, sources = int(data["size"]), list(data["warnings"]), dict(data["sources"])
-            return _Record(data["has_interpreter"], size, warnings, sources, used_at)
-    return None
+    record = _RECORD.read_or_report(entry / _READY)
+    if record and record.has_interpreter and not os.path.exists(installer.interpreter(entry)):
+        return None
+    return record
+
+
+def _used_at(entry: Path) -> float:
+    version = file_version(entry / _READY)
+    return version[1] / 1e9 if version else 0.0
 
 
 def _find_ready(cache_dir: Path, key: str, sources: _Sources) -> Path | None:
@@ -337,9 +349,9 @@ def _evict(cache_dir: Path, *, everything: bool = False) -> None:
         victims = [entry for entry, record in records.items() if record is None or everything]
         complete = [(record, entry) for entry, record in records.items() if record and entry not in victims]
         total = 0
-        for count, (record, entry) in enumerate(sorted(complete, key=lambda item: -item[0].used_at), 1):
+        for count, (record, entry) in enumerate(sorted(complete, key=lambda item: -_used_at(item[1])), 1):
             total += record.size
-            if (count > MAX_ENTRIES or total > MAX_BYTES) and time.time() - record.used_at >= MIN_IDLE_S:
+            if (count > MAX_ENTRIES or total > MAX_BYTES) and time.time() - _used_at(entry) >= MIN_IDLE_S:
                 victims.append(entry)
         victims = [entry for entry in victims if not _is_held(entry)]
         for entry in victims:
