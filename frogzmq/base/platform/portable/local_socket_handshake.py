@@ -23,7 +23,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 
-from frogzmq.base.platform.portable import polling
+from frogzmq.base.platform import polling
 from frogzmq.base.platform.portable.local_socket_stream import DatagramStream, wait_until_ready
 
 HANDSHAKE_TIMEOUT_S = 10.0

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from frogzmq.base.platform.portable import polling
+from frogzmq.base.platform import polling
 
 DONT_WAIT = 1
 MAX_DATAGRAM_BYTES = 1 << 20
