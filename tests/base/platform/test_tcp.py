@@ -11,7 +11,6 @@ from support.running.tcp import needs_tcp_statistics
 
 from frogzmq.base.platform import polling, tcp
 from frogzmq.base.platform.portable import network as portable_network
-from frogzmq.base.platform.portable import tcp as portable_tcp
 
 WAIT_S = 30.0
 
@@ -36,8 +35,8 @@ def test_connect_finishes_in_the_background(server: socket.socket) -> None:
 
 
 def test_winsock_errors_are_described() -> None:
-    assert portable_tcp.error_text(errno.EHOSTUNREACH) == "No route to host"
-    assert portable_tcp.error_text(10055) == "Winsock error 10055"
+    assert tcp.error_text(errno.EHOSTUNREACH) == "No route to host"
+    assert tcp.error_text(10055) == "Winsock error 10055"
 
 
 @needs_tcp_statistics
