@@ -5,7 +5,7 @@ and Windows offer too; it is slower, but has the same results, recovery and encr
 ``FROGZMQ_PLATFORM=portable`` selects it on Linux.
 
 The rest of frogzmq imports only the modules directly in this package, such as ``polling``.
-Each of them defines an interface and selects its implementation when it is imported.
+Where the implementations differ much, such a module selects one from ``linux/`` or ``portable/``.
 """
 
 from __future__ import annotations

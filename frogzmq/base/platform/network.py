@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import socket
+from functools import cache
 from pathlib import Path
+
+import psutil
 
 from frogzmq.base.platform import PORTABLE
 
-if PORTABLE:
-    from frogzmq.base.platform.portable import network as _implementation
-else:
-    from frogzmq.base.platform.linux import network as _implementation  # type: ignore[no-redef]
-
+# The boot time is derived from the wall clock, so two processes may read slightly different values.
+BOOT_TIME_RESOLUTION_S = 300
 HAS_IPC = not PORTABLE
 """Whether ZeroMQ's ``ipc://`` transport (Unix sockets) is used. Windows does not have it."""
 
@@ -21,12 +23,48 @@ def netns_id() -> str:
 
     Two processes with the same id can reach each other over loopback.
     """
-    return _implementation.netns_id()
+    if PORTABLE:
+        return _machine_fingerprint()
+    try:
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot_id}:{os.stat('/proc/self/ns/net').st_ino}"
+    except OSError:
+        return ""
 
 
+@cache
+def _machine_fingerprint() -> str:
+    """Hash the host name, the boot time and the MAC addresses of the interfaces that have an IPv4 address.
+
+    Two peers on one machine get different ids if the interfaces changed between their starts. They then
+    connect like peers on different machines.
+    """
+    try:
+        boot = int(psutil.boot_time() // BOOT_TIME_RESOLUTION_S)
+        interfaces = psutil.net_if_addrs().values()
+    except (psutil.Error, OSError):
+        return ""
+    macs = sorted(
+        row.address
+        for rows in interfaces
+        if any(row.family == socket.AF_INET for row in rows)
+        for row in rows
+        if row.family == psutil.AF_LINK
+    )
+    return f"{boot}:{hashlib.sha256(repr((socket.gethostname(), macs)).encode()).hexdigest()[:24]}"
+
+
+@cache
 def has_aes_instructions() -> bool:
     """Return whether the CPU has AES instructions. Without them, AES-GCM is slower than CURVE."""
-    return _implementation.has_aes_instructions()
+    if PORTABLE:
+        return True  # Apple silicon and nearly all PCs have them, and only the speed depends on it.
+    try:
+        with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as cpuinfo:
+            flags = next((line for line in cpuinfo if line.lower().startswith(("flags", "features"))), "")
+    except OSError:
+        return False
+    return "aes" in flags.split()  # on x86 and on ARM
 
 
 def free_port() -> int:
@@ -43,6 +81,12 @@ def ipc_address(path: Path) -> str:
 
 def listen_ipc(path: Path) -> socket.socket:
     """Return a listening Unix socket, to which ZeroMQ can connect as ``ipc://PATH``. Needs ``HAS_IPC``."""
-    from frogzmq.base.platform.linux.network import listen_ipc
-
-    return listen_ipc(path)
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        listener.bind(os.fspath(path))
+        listener.listen(16)
+    except OSError:
+        listener.close()
+        raise
+    return listener

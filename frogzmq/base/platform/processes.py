@@ -5,6 +5,7 @@ Functions that take a pid never raise if the process has exited or belongs to an
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import signal
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import psutil
 
-from frogzmq.base.platform import PORTABLE, signals
+from frogzmq.base.platform import PORTABLE, cgroups, signals
 
 if sys.platform != "win32":
     import resource
@@ -31,6 +32,16 @@ else:
 UNLIMITED = -1
 _MACOS_MAX_OPEN_FILES = 10240  # OPEN_MAX. macOS reports no hard limit, but can reject more than this.
 _T = TypeVar("_T")
+
+# from malloc.h of glibc
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
+TRIM_THRESHOLD_BYTES = 256 << 20  # free heap beyond this is returned to the kernel immediately
+MMAP_THRESHOLD_BYTES = 32 << 20  # buffers up to this size (glibc's largest threshold) come from the heap
+
+_libc: Any = None if PORTABLE else ctypes.CDLL(None)
+_IS_GLIBC = hasattr(_libc, "mallopt") and hasattr(_libc, "malloc_trim")
 
 
 # ---------------------------------------------------------------------------------------- any process
@@ -107,9 +118,7 @@ def descendants_of(pid: int) -> list[int]:
     return _query(pid, lambda process: [child.pid for child in process.children(recursive=True)], [])
 
 
-def control_groups_of(pid: int) -> list[str]:
-    """Return the lines of the process's cgroup file, which name its systemd unit. Only Linux has any."""
-    return _implementation.control_groups_of(pid)
+control_groups_of = cgroups.control_groups_of
 
 
 def shares_network_namespace(pid: int) -> bool:
@@ -122,7 +131,10 @@ def open_exit_descriptor(pid: int) -> int:
 
     Returns -1 if the system has no such descriptors or the process is not visible. Poll ``is_alive`` then.
     """
-    return _implementation.open_exit_descriptor(pid)
+    try:
+        return -1 if PORTABLE else os.pidfd_open(pid)
+    except (OSError, AttributeError):  # an old kernel, or a Python built without it (conda-forge's)
+        return -1
 
 
 # ------------------------------------------------------------------- identity, although pids are reused
@@ -201,7 +213,12 @@ def _peak_rss_bytes() -> int:
 
 def usable_cpus() -> set[int]:
     """Return the numbers of the CPUs that this process may run on."""
-    return _implementation.usable_cpus()
+    if not PORTABLE:
+        return os.sched_getaffinity(0)
+    try:
+        return set(psutil.Process().cpu_affinity())
+    except (AttributeError, psutil.Error, OSError):  # macOS has no affinity
+        return set(range(os.cpu_count() or 1))
 
 
 def usable_cpu_count() -> int:
@@ -209,7 +226,7 @@ def usable_cpu_count() -> int:
 
     A quota, such as that of ``docker run --cpus`` or systemd's ``CPUQuota=``, is rounded up.
     """
-    return math.ceil(min(len(_implementation.usable_cpus()), _implementation.cpu_quota()))
+    return math.ceil(min(len(usable_cpus()), cgroups.cpu_quota()))
 
 
 def idle_cpu_s() -> float:
@@ -218,7 +235,7 @@ def idle_cpu_s() -> float:
         times = psutil.cpu_times(percpu=True)
     except (OSError, psutil.Error):
         return 0.0
-    usable = [times[cpu] for cpu in _implementation.usable_cpus() if cpu < len(times)]
+    usable = [times[cpu] for cpu in usable_cpus() if cpu < len(times)]
     return float(sum(cpu.idle + getattr(cpu, "iowait", 0.0) for cpu in usable))
 
 
@@ -252,12 +269,16 @@ def keep_freed_buffers() -> None:
     and the kernel zeroes every new page on first access. For a 64 MiB operation, that costs as much as
     copying the data.
     """
-    _implementation.keep_freed_buffers()
+    if _IS_GLIBC:
+        _libc.mallopt(M_ARENA_MAX, 1)  # one heap, shared by the threads that allocate and that free buffers
+        _libc.mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        _libc.mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
 def trim_heap() -> None:
     """Return free heap memory to the kernel, if glibc's malloc is in use. Other allocators do so unasked."""
-    _implementation.trim_heap()
+    if _IS_GLIBC:
+        _libc.malloc_trim(0)
 
 
 # ------------------------------------------------------------------------------ commands for messages

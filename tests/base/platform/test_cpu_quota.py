@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.base.platform import processes
-from frogzmq.base.platform.linux import processes as linux
+from frogzmq.base.platform import cgroups, processes
 
 V1 = {"cpu/cpu.cfs_period_us": "100000\n"}
 
@@ -39,8 +38,7 @@ def test_usable_cpus_follow_the_lowest_quota(tmp_path, monkeypatch, groups, file
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(processes, "_implementation", linux)
-    monkeypatch.setattr(linux, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(linux, "control_groups_of", lambda pid: groups)
-    monkeypatch.setattr(linux, "usable_cpus", lambda: set(range(16)))
+    monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "control_groups_of", lambda pid: groups)
+    monkeypatch.setattr(processes, "usable_cpus", lambda: set(range(16)))
     assert processes.usable_cpu_count() == count

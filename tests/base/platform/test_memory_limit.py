@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.base.platform import PORTABLE, shared_memory
-from frogzmq.base.platform.linux import processes
+from frogzmq.base.platform import cgroups, shared_memory
 
 V1_UNLIMITED = 9223372036854771712
 
@@ -50,19 +49,15 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.skipif(PORTABLE, reason="needs the Linux implementation")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_available_memory_follows_the_tightest_cgroup(tmp_path, monkeypatch, layout):
-    from frogzmq.base.platform.linux import shared_memory as linux
-
     lines, groups, expected = LAYOUTS[layout]
     for group, files in groups.items():
         (tmp_path / group).mkdir(parents=True, exist_ok=True)
         for name, content in files.items():
             (tmp_path / group / name).write_text(f"{content}\n")
-    monkeypatch.setattr(shared_memory, "_implementation", linux)
-    monkeypatch.setattr(processes, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(processes, "control_groups_of", lambda pid: lines)
+    monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "control_groups_of", lambda pid: lines)
     if expected is None:
         assert 1 << 20 < shared_memory.available_memory() < 1 << 50
     else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import importlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,10 +20,10 @@ only_portable = pytest.mark.parametrize("implementation", ["portable"], indirect
 
 @pytest.fixture(params=sorted({NAME, "portable"}))
 def implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = importlib.import_module(f"frogzmq.base.platform.{request.param}.shared_memory")
-    monkeypatch.setattr(shared_memory, "_implementation", module)
-    monkeypatch.setattr(shared_memory, "DIRECTORY", module.DIRECTORY)
-    monkeypatch.setattr(shared_memory, "FIRST_FILE_BYTES", min(module.FIRST_FILE_BYTES, 2 * MIB))
+    if request.param == "portable":
+        monkeypatch.setattr(shared_memory, "PORTABLE", True)
+        monkeypatch.setattr(shared_memory, "DIRECTORY", None)
+    monkeypatch.setattr(shared_memory, "FIRST_FILE_BYTES", 2 * MIB)
 
 
 def create_arena(runtime_dir: Path, warnings: list[str], max_bytes: int = 32 * MIB) -> Arena:
@@ -92,7 +91,7 @@ def test_full_disk_raises_before_any_page_is_touched(arena: Arena, monkeypatch: 
     def write_to_full_disk(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(shared_memory._implementation, "write_at", write_to_full_disk)
+    monkeypatch.setattr(shared_memory, "write_at", write_to_full_disk)
     with pytest.raises(StoreFull, match="no space for a tensor") as caught:
         arena.lease("rank", MIB)
     assert "/dev/shm" not in str(caught.value)

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 import pytest
 from support.running.tcp import needs_tcp_statistics
 
-from frogzmq.base.platform import polling, tcp
-from frogzmq.base.platform.portable import network as portable_network
+from frogzmq.base.platform import network, polling, tcp
 
 WAIT_S = 30.0
 
@@ -56,7 +55,7 @@ def test_tagged_connection_is_listed_with_its_traffic(server: socket.socket) -> 
 
 def test_portable_machine_id_depends_on_the_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
     """With equal ids, two machines would dial each other only on loopback."""
-    compute = portable_network.netns_id.__wrapped__
+    compute = network._machine_fingerprint.__wrapped__
     own = compute()
     monkeypatch.setattr(socket, "gethostname", lambda: "another-machine")
     assert own

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import math
-import os
 import socket
 import sys
 import time
@@ -15,16 +13,8 @@ import psutil
 TICKS_PER_S = 1000
 
 
-def control_groups_of(pid: int) -> list[str]:
-    return []
-
-
 def shares_network_namespace(pid: int) -> bool:
     return start_ticks(pid) > 0  # there is only one
-
-
-def open_exit_descriptor(pid: int) -> int:
-    return -1
 
 
 @cache
@@ -59,22 +49,3 @@ def start_ticks(pid: int) -> int:
         return -1
     except (psutil.Error, OSError):
         return 0
-
-
-def usable_cpus() -> set[int]:
-    try:
-        return set(psutil.Process().cpu_affinity())
-    except (AttributeError, psutil.Error, OSError):  # macOS has no affinity
-        return set(range(os.cpu_count() or 1))
-
-
-def cpu_quota() -> float:
-    return math.inf
-
-
-def keep_freed_buffers() -> None:
-    """Do nothing, because only glibc's malloc has these settings."""
-
-
-def trim_heap() -> None:
-    """Do nothing, because only glibc's malloc needs it."""
