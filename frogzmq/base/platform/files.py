@@ -220,6 +220,14 @@ def create_link(link: Path, target: str | Path, *, is_directory: bool = False) -
         raise OSError(errno.ENOTSUP, "This system has no symbolic links", os.fspath(link))
 
 
+def leads_to(path: Path, fd: int) -> bool:
+    """Return whether ``path`` still names the open file ``fd``, which may have been deleted or replaced."""
+    try:
+        return os.path.samestat(os.stat(path), os.fstat(fd))
+    except OSError:
+        return False
+
+
 def is_real_directory(path: Path) -> bool:
     """Return whether ``path`` is a directory, and not a symbolic link or a junction that leads to one."""
     try:
@@ -376,10 +384,7 @@ def open_directory_lock(directory: Path, *, follow_symlinks: bool = True) -> int
 
 def is_directory_lock(directory: Path, fd: int) -> bool:
     """Return whether ``fd`` still locks ``directory``, which may have been removed and created again."""
-    try:
-        return os.path.samestat(os.stat(_implementation.directory_lock_path(directory)), os.fstat(fd))
-    except FileNotFoundError:
-        return False
+    return leads_to(_implementation.directory_lock_path(directory), fd)
 
 
 def remove_locked_directory(directory: Path) -> None:

@@ -72,11 +72,7 @@ class PeerClaim:
     @property
     def holds_lock(self) -> bool:
         """Whether the lock file in the runtime directory is still the one that this process locked."""
-        try:
-            current = os.stat(self.directory / LOCK_NAME)
-        except OSError:
-            return False
-        return self._lock_fd is not None and os.path.samestat(current, os.fstat(self._lock_fd))
+        return self._lock_fd is not None and files.leads_to(self.directory / LOCK_NAME, self._lock_fd)
 
     def lock(self, directory: Path, timeout_s: float = 0.0) -> bool:
         """Lock ``directory`` and make it the runtime directory. Return False if another peer holds it."""

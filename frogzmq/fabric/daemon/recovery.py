@@ -26,7 +26,7 @@ from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.fabric.memory.arena import PREFIX, ArenaDirectory
 from frogzmq.fabric.runtime import directories
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 1.0
 RESTORE_TIMEOUT_S = 10.0  # an idle peer stops if it could not restore its directory for this long

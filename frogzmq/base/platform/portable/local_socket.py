@@ -61,7 +61,7 @@ class Listener:
 
     @property
     def is_reachable(self) -> bool:
-        return _leads_to(self._path, self._fd)
+        return files.leads_to(self._path, self._fd)
 
     def accept(self) -> DatagramStream:
         return self._acceptor.accept()
@@ -76,13 +76,6 @@ class Listener:
         if self.is_reachable:
             with suppress(OSError):  # once it is unlocked, it is a harmless leftover
                 self._path.unlink()
-
-
-def _leads_to(path: Path, fd: int) -> bool:
-    try:
-        return os.path.samestat(path.stat(), os.fstat(fd))
-    except OSError:
-        return False
 
 
 def _open_address_file(path: Path, flags: int = 0) -> int:
@@ -103,7 +96,7 @@ def _try_listen(path: Path) -> Listener:
     with ExitStack() as cleanup:
         fd = _open_address_file(path, os.O_CREAT)
         cleanup.callback(os.close, fd)
-        if not files.lock(fd, RETRY_INTERVAL_S) or not _leads_to(path, fd):
+        if not files.lock(fd, RETRY_INTERVAL_S) or not files.leads_to(path, fd):
             raise BlockingIOError(errno.EADDRINUSE, "Another process listens there", os.fspath(path))
         cleanup.pop_all()
     return Listener(path, fd)
