@@ -24,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.base.files import expand_path, explain_os_errors, read_json, write_atomic
-from frogzmq.base.platform import files, local_socket, processes
+from frogzmq.base.platform import files, local_socket
 from frogzmq.base.platform.directories import machine_id, native_runtime_dir, native_state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.runtime import beacon, schedulers
@@ -99,15 +99,12 @@ def locate_identity(env: Mapping[str, str], explicit: Path | None = None) -> tup
     peer's beacon reports it (see ``beacon``).
     """
     path, source = _configured(env, explicit)
-    default = is_default(path, env)
-    is_in_use = is_listening(path) if default else os.path.exists(path / SOCKET_NAME)
+    is_in_use = is_listening(path) if is_default(path, env) else os.path.exists(path / SOCKET_NAME)
     if is_in_use:
         return path, source
     answer = beacon.ask_until_settled(beacon_address(path, env))
     if answer is not None and answer.directory is not None and is_listening(answer.directory):
         return answer.directory, source
-    if default and (older := _peer_without_beacon(env)):
-        return older, source
     return path, source
 
 
@@ -187,26 +184,6 @@ def _temporary_default() -> Path:
     return native_runtime_dir() or Path(tempfile.gettempdir()).absolute() / f"frogzmq-{files.current_user()}"
 
 
-def _usual_defaults() -> list[Path]:
-    """Where a login shell and a cron job of this user usually have their runtime directories."""
-    return [_private_dir(LOGIN_RUNTIME_ROOT / files.current_user() / "frogzmq"), _temporary_default()]
-
-
-def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
-    """Find the directory of a default-identity peer that runs a release before 0.3.0 and has no beacon."""
-    for path in _usual_defaults():
-        try:
-            _check_private(path, files.access_of(path, follow_symlinks=False), _TEMPORARY)
-        except (OSError, ConfigError):
-            continue
-        pid = locking_pid(path)
-        peer_env = processes.environment_of(pid) if pid else {}
-        same_identity = peer_env and _state_root(peer_env) == _state_root(env) and is_default(path, env)
-        if same_identity and is_listening(path):
-            return path
-    return None
-
-
 def _outer(path: Path) -> Path:
     """Return the directory that was configured: the parent if ``path`` is the private subdirectory."""
     return path.parent if path.name == PRIVATE_SUBDIR else path
@@ -254,7 +231,9 @@ def is_default(runtime: Path, env: Mapping[str, str]) -> bool:
     runtime = runtime.absolute()
     if runtime == _session_default(env)[0] or _recorded_state_dir(runtime) is not None:
         return True
-    return runtime in _usual_defaults() and not _has_keys(_own_state(runtime))
+    # Where a login shell and a cron job of this user usually have their runtime directories.
+    usual = [_private_dir(LOGIN_RUNTIME_ROOT / files.current_user() / "frogzmq"), _temporary_default()]
+    return runtime in usual and not _has_keys(_own_state(runtime))
 
 
 def beacon_address(runtime: Path, env: Mapping[str, str]) -> Path:
