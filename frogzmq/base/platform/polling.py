@@ -59,6 +59,8 @@ class Poller:
 
         After an error or a closed connection, a descriptor is ready for the events that were requested.
         """
+        if len(self._selectors) == 1 and self._selector_of and 0 <= timeout_s <= MAX_BLOCK_S:
+            return _merge(self._selectors[0].select(timeout_s))  # a shortcut for the peer's event loop
         in_use = [selector for selector in self._selectors if selector.get_map()]
         max_block_s = ROTATION_S if len(in_use) > 1 else MAX_BLOCK_S
         deadline = math.inf if timeout_s < 0 else time.perf_counter() + timeout_s
