@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.running.tcp import needs_tcp_statistics
 
-from frogzmq.base.platform.linux.tcp import borrow_socket
+from frogzmq.base.platform.tcp import borrow_socket
 from frogzmq.fabric.core.settings import Counters
 from frogzmq.fabric.daemon.bandwidth.measurement import BULK_BYTES, INITIAL_SAMPLES
 from frogzmq.fabric.daemon.bandwidth.meter import LAN_DETECTION_S, UplinkMeter

@@ -16,7 +16,7 @@ from support.running.waiting import DEADLINE_S, wait_until
 from support.wire.wire_samples import CHUNK, IDENTITY, PAYLOAD
 from zmq.auth.thread import ThreadAuthenticator
 
-from frogzmq.base.platform.linux.tcp import tcp_sockets
+from frogzmq.base.platform.tcp import tcp_sockets
 from frogzmq.errors import WireError
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.daemon.chunk_receiver import EncodedChunk
