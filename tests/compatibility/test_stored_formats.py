@@ -62,7 +62,7 @@ NOT_DECLARED = [STORED / "read.json", STORED / "record.json"]  # test_stored.py 
 DROPPED_KEYS = {
     "queue": {"assigned", "receipts", "outcome", "reason", "stop", "format"},
     "manifest of a state": {"changed", "first_step"},
-    "record of a worker's job": {"is_trimmed"},
+    "record of a worker's job": {"is_trimmed", "changed", "has_trained"},
     "journal of training runs": {"changed", "has_trained"},
     "history of jobs": {"changed", "has_trained"},
     "record of a launch": {"recipe", "stale_recipe"},
@@ -98,8 +98,8 @@ def lost_values(old, new, key=""):
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
             yield from lost_values(value, new[name], name) if name in new else [name]
-    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        for pair in zip(old, new, strict=True):
+    elif isinstance(old, list) and isinstance(new, list) and len(old) <= len(new):  # a tuple can grow
+        for pair in zip(old, new, strict=False):
             yield from lost_values(*pair, key)
     elif old != new:
         yield key

@@ -128,7 +128,8 @@ def test_each_machine_has_its_own_arena(tmp_path):
 def test_the_machine_whose_peer_has_used_the_store_keeps_it(store_dir):
     with on_host("a"):
         state = default_state_dirs({"XDG_STATE_HOME": str(store_dir.parent)})[0]
-    write_tree(state, {"store.json": json.dumps({"format": 1, "directory": str(store_dir)}).encode()})
+    record = {"format": 1, "directory": str(store_dir), "max_bytes": 1 << 30}
+    write_tree(state, {"store.json": json.dumps(record).encode()})
     assert contents(open_on("b", store_dir)) == {}
     assert contents(open_on("a", store_dir)) == RELEASED
 

@@ -43,7 +43,7 @@ def test_content_that_is_not_a_consistent_state_is_refused():
         states.from_content(build_manifest("state", manifest.index, [])[0], index)
     with pytest.raises(WireError, match="is a file"):
         states.from_content(build_manifest("file", manifest.index, manifest.data)[0], index)
-    with pytest.raises(WireError, match="malformed"):
+    with pytest.raises(WireError, match="not a valid manifest of a state"):
         states.from_content(manifest, b"{}")
 
 
