@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 if TYPE_CHECKING:
     from frogzmq.algorithms.replica_sync import keep_in_sync
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
-    from frogzmq.backend.rendezvous.init_method import num_nodes_waiting, waiting
+    from frogzmq.backend.rendezvous.init_method import num_nodes_waiting
     from frogzmq.client.options import Options
     from frogzmq.errors import (
         ConfigError,
@@ -76,7 +76,6 @@ __all__ = [
     "receipts",
     "register",
     "stats",
-    "waiting",
 ]
 
 # The module that defines each lazily imported name. All other names come from `frogzmq.errors`.
@@ -94,7 +93,6 @@ _LAZY_MODULES = {
     "num_nodes_waiting": "frogzmq.backend.rendezvous.init_method",
     "receipts": "frogzmq.backend.receipts",
     "stats": "frogzmq.fabric.client.progress",
-    "waiting": "frogzmq.backend.rendezvous.init_method",
 }
 
 

@@ -246,11 +246,6 @@ class DiLoCo:
         member = self._stream.member if self._stream else None
         return member is not None and member.exchange.streaming.has_ended
 
-    @property
-    def over(self) -> bool:
-        """Alias of `finished`."""
-        return self.finished
-
     def step(self) -> bool:
         """Count one inner step, and exchange parameters if that is due. Call it after `optimizer.step()`.
 

@@ -54,7 +54,6 @@ class BatchSizes:
     """The arguments of ``Team.batches`` that define the size of a step. None stands for an omitted one."""
 
     global_batch_size: int | None
-    batch: int | None
     micro_batch_size: int | None
     accumulation_steps: int | None
 
@@ -91,9 +90,7 @@ def _size_problem(given: dict[str, int], division: Division) -> str:
         return (
             "accumulation_steps needs a batch_sampler. Pass global_batch_size and micro_batch_size instead."
         )
-    if "global_batch_size" in given and "batch" in given:
-        return "global_batch_size and batch are two names for the same argument. Pass only global_batch_size."
-    size = given.get("global_batch_size") or given.get("batch")
+    size = given.get("global_batch_size")
     if size is None:
         return "global_batch_size is missing. Pass the number of samples per step across all members."
     if division.whole and size % given.get("micro_batch_size", size):

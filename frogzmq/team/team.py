@@ -67,7 +67,9 @@ def _check_choice(name: str, value: object, *choices: object) -> None:
         raise ConfigError(f"Team: {name}={value!r} is not allowed. It must be {allowed}.")
 
 
-def _check_options(alone: object, timeout: object, checkpoint: object, exchange: object) -> None:
+def _check_options(
+    alone: object, timeout: object, checkpoint: object, exchange: object, config: object
+) -> None:
     _check_choice("alone", alone, "continue", "wait")
     if not (isinstance(timeout, int | float) and 0 < timeout <= 1e9):
         raise ConfigError(
@@ -83,10 +85,11 @@ def _check_options(alone: object, timeout: object, checkpoint: object, exchange:
             f"Team: exchange={exchange!r} is not allowed. Pass 'bf16', or an instance of QuantizedState or "
             "DiLoCo."
         )
-
-
-def _has_state(value: object) -> bool:
-    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    if hasattr(type(config), "load_state_dict"):
+        raise ConfigError(
+            "Team: config= is for fixed settings, so this object's state would be neither shared nor saved. "
+            "Pass it under another keyword, or pass its state_dict() as config."
+        )
 
 
 class Team:
@@ -181,16 +184,7 @@ class Team:
         broadcast_buffers: bool = False,
         **named: Any,
     ) -> None:
-        _check_options(alone, timeout, checkpoint, exchange)
-        # Earlier releases had no such options, so a script may use their names for objects with a state.
-        if _has_state(config):
-            named["config"], config = config, None
-        if _has_state(resume):
-            named["resume"], resume = resume, None
-        if _has_state(frozen):
-            named["frozen"], frozen = frozen, None
-        if _has_state(follow):
-            named["follow"], follow = follow, True
+        _check_options(alone, timeout, checkpoint, exchange, config)
         if frozen is None:
             frozen = "verify" if isinstance(model, nn.Module) and is_streamable(model) else "share"
         _check_choice("resume", resume, "always", "never", "unfinished", None)
@@ -241,7 +235,7 @@ class Team:
             if isinstance(part, BestWeights):
                 part._attach(self, self._state.parts)
 
-    def batches(  # noqa: PLR0913  the options are independent keywords
+    def batches(
         self,
         dataset: Any,
         global_batch_size: int | None = None,
@@ -253,7 +247,6 @@ class Team:
         micro_batch_size: int | None = None,
         whole_batches: bool | Division = False,
         accumulation_steps: int | None = None,
-        batch: int | None = None,
         **loader: Any,
     ) -> Batches:
         """Join the team and iterate over this member's part of each batch.
@@ -298,7 +291,6 @@ class Team:
                 equal on all members, and divide `global_batch_size`. A slow member may get no micro-batch
                 in a step. Iterate over such a step as usual, and run the optimizer after it.
             accumulation_steps: With a `batch_sampler`, the number of its batches in each step. Defaults to 1.
-            batch: Alias of `global_batch_size`. Pass only one of the two.
             **loader: Options for the `DataLoader`, such as `num_workers`. A `sampler` replaces `shuffle`,
                 and draws its order from `seed`. So does a `batch_sampler`, which needs `whole_batches=True`
                 and defines the micro-batches. The team does the batching, so `batch_size`, `drop_last` and
@@ -332,7 +324,7 @@ class Team:
         has_batch_sampler = loader.get("batch_sampler") is not None
         has_micro_batches = has_batch_sampler or micro_batch_size is not None
         division = as_division(whole_batches, has_micro_batches)
-        sizes = BatchSizes(global_batch_size, batch, micro_batch_size, accumulation_steps)
+        sizes = BatchSizes(global_batch_size, micro_batch_size, accumulation_steps)
         sizes.check(division, has_batch_sampler)
         check_integer("seed", 0 if seed is None else seed, 0)
         for name, limit in (("epochs", epochs), ("steps", steps)):
@@ -758,23 +750,3 @@ class Team:
         """
         loop = self._loop
         return loop is not None and loop.is_finished and loop.member.stop_request == StopRequest.PAUSE
-
-    @property
-    def epoch_ends(self) -> bool:
-        """Alias of `is_epoch_end`."""
-        return self.is_epoch_end
-
-    @property
-    def counted(self) -> list[int]:
-        """Alias of `global_indices`."""
-        return self.global_indices
-
-    @property
-    def shares(self) -> dict[str, int]:
-        """Alias of `local_batch_sizes`."""
-        return self.local_batch_sizes
-
-    @property
-    def leads(self) -> bool:
-        """Alias of `is_leader`."""
-        return self.is_leader

@@ -313,16 +313,6 @@ def test_invalid_settings_are_rejected_with_their_values():
         DiLoCo(nn.Linear(1, 1), every=0, outer_lr=0.7)
 
 
-def test_names_from_the_first_release_are_still_exported() -> None:
-    from frogzmq import diloco, hooks
-
-    names = ["EveryKState", "FreshState", "QuantizedState", "Report", "StepReport"]
-    names += ["every_k", "fresh_only", "quantized"]
-    assert sorted(hooks.__all__) == sorted(names)
-    assert all(hasattr(hooks, name) for name in names)
-    assert diloco.Report is hooks.Report
-
-
 def every_k_across_a_pickle(rank: int, size: int, interrupt: bool) -> list[float]:
     from frogzmq.hooks import EveryKState, every_k
 

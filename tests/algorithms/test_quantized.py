@@ -13,7 +13,7 @@ from support.ranks.pool import Pool
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from frogzmq.quantize import BLOCK, CPU_BLOCKS_PER_SLICE, LEVELS, decode, decode_into, encode
+from frogzmq.algorithms.quantize import BLOCK, CPU_BLOCKS_PER_SLICE, LEVELS, decode, decode_into, encode
 
 SIZES = (3 * BLOCK + 7, 11)
 LARGE = 100.0

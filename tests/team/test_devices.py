@@ -191,7 +191,7 @@ def train_until_joined(kind: str, checkpoint: Path, size: int, bits: int | None 
             optimizer.step()
             optimizer.zero_grad()
             note(team.step)
-            if len(team.shares) == size:
+            if len(team.local_batch_sizes) == size:
                 score = team.evaluate(rows, lambda batch: model(batch.to(where)).mean())
                 history[team.step] = own_noise, shared_noise, state_of(model), team.metrics, score
                 if len(history) == 3:
@@ -294,7 +294,7 @@ def compute_while_the_state_is_requested(kind: str, is_donor: bool) -> dict[str,
         team.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
-        if len(team.shares) == 2:
+        if len(team.local_batch_sizes) == 2:
             note(state_of(model))
             team.stop()
     return state_of(model)
@@ -327,7 +327,7 @@ def fine_tune_with_diloco(kind: str, frozen: str, checkpoint: Path, size: int) -
         optimizer.step()
         optimizer.zero_grad()
         note(team.step)
-        if len(team.shares) == size and all(team.shares.values()):
+        if len(team.local_batch_sizes) == size and all(team.local_batch_sizes.values()):
             team.stop()
     return steps[0], state_of(model)
 

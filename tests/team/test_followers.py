@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-import torch
 from support.team.loops import (
     BATCH,
     ROWS,
@@ -96,17 +95,6 @@ def test_the_log_has_the_reason_and_what_would_help(scripted):
 def test_all_members_work_if_the_script_requires_that(scripted, options):
     a, *_ = scripted.run(*[partial(train, **options)] * 3)
     assert sizes(a) == [3] * STEPS
-
-
-def test_an_object_with_a_state_can_still_be_named_follow(in_process, tmp_path):
-    model, other = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters())
-    team = frogzmq.Team(model, optimizer, follow=other, checkpoint=tmp_path)
-    for x in team.batches(torch.ones(2, 1), 2):
-        team.backward(model(x).sum())
-    assert torch.equal(frogzmq.Checkpoint(tmp_path).load().value["follow"]["weight"], other.weight)
-    with pytest.raises(frogzmq.ConfigError, match="follow='no' is not allowed. It must be True or False"):
-        frogzmq.Team(model, optimizer, follow="no")
 
 
 def test_a_follower_gets_the_values_of_shared_evaluations(scripted):

@@ -376,15 +376,6 @@ def test_a_process_finds_such_a_team_through_its_peer(members):
 
 
 # --------------------------------------------------------------------------------------------- mistakes
-def test_a_state_object_may_still_be_passed_as_resume(in_process, tmp_path):
-    counter = torch.nn.BatchNorm1d(1, affine=False)
-    counter.num_batches_tracked += 3
-    train(tmp_path, resume=counter, ends="break")
-    other = torch.nn.BatchNorm1d(1, affine=False)
-    assert train(tmp_path, resume=other) == (10, 6)
-    assert other.num_batches_tracked == 3
-
-
 def test_mistakes_are_refused(tmp_path):
     with pytest.raises(frogzmq.ConfigError, match="resume=True .* 'always', 'never'.* 'unfinished'"):
         train(tmp_path, resume=True)

@@ -168,7 +168,7 @@ def continue_format_1(directory: Path, diloco: bool, steps: int) -> tuple[list[i
     exchange = DiLoCo(model, every=2) if diloco else None
     team = Team(model, optimizer, checkpoint=directory, resume="always", exchange=exchange)
     seen = []
-    for x in team.batches(ROWS, batch=2, steps=steps):
+    for x in team.batches(ROWS, global_batch_size=2, steps=steps):
         seen.append(team.step)
         take_step(team, optimizer, x)
     return seen, flat(model)

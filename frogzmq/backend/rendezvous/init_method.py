@@ -118,8 +118,6 @@ def num_nodes_waiting() -> int:
     This function is not a collective. It queries only the peer on this machine, so ranks may learn of a new
     arrival at different times. Agree on the value with a collective before acting on it.
 
-    `frogzmq.waiting` is an alias for this function.
-
     Returns:
         The number of waiting processes or launchers.
 
@@ -146,9 +144,6 @@ def num_nodes_waiting() -> int:
                 return client.queries.round(key[1]).waiting
             return client.jobs.num_waiting()
     return 0
-
-
-waiting = num_nodes_waiting  # An alias that is part of the released API.
 
 
 def departed_job_ranks() -> dict[int, str]:

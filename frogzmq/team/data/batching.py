@@ -57,7 +57,7 @@ class Batcher:
         """Return the batcher for the arguments of ``Team.batches``, which have been checked."""
         ends = source.batch_ends(0)
         if ends is None:
-            batch_size = sizes.global_batch_size or sizes.batch or 0
+            batch_size = sizes.global_batch_size or 0
             micro_batch_size = sizes.micro_batch_size or batch_size
         else:
             micro_batch_size = source.length // len(ends)

@@ -26,7 +26,7 @@ from frogzmq.team.schedule import name_of
 SCALE_TOLERANCE = 1e-4  # relative; the order of a sum depends on the processor and the number of threads
 ROUNDED_SCALE_TOLERANCE = 0.01  # for scales that have been rounded to bfloat16
 LISTED_DIFFERENCES = 4
-FROZEN_MODE = "the option frozen"  # "frozen" can be the keyword of an object with a state
+FROZEN_MODE = "the option frozen"  # checkpoints store this name
 PRECISION = "the training precision"
 # Settings that members must agree on, but that say nothing about which run a checkpoint belongs to.
 OPERATIONAL_SETTINGS = ("nnodes", "whole_batches", FROZEN_MODE)
