@@ -182,10 +182,10 @@ def rendezvous_group(
     scope = f"{label} of {_members_key(ranks)}" if ranks else "world"
     group_store = PrefixStore(f"frogzmq {scope}", world_store(store, ranks) or store)
     with DeadlockCheck(store, name, ranks, rank, process.token) as deadlock:
-        checks = LegacyProtocolCheck(store, name, ranks, rank, record), deadlock
-        RankRendezvous(group_store, name, rank, size, record, process, on_all_present, checks, liveness).run(
-            timeout_s
+        rendezvous = RankRendezvous(
+            group_store, name, rank, size, record, process, on_all_present, deadlock, liveness
         )
+        rendezvous.run(timeout_s)
     return offers[-1]
 
 
@@ -206,7 +206,7 @@ class RankRendezvous:
         record: JsonRecord,
         process: ThisProcess,
         on_all_present: Callable[[str, dict[int, JsonRecord]], Any],
-        checks: Sequence[DeadlockCheck | LegacyProtocolCheck] = (),
+        deadlock: DeadlockCheck | None = None,
         liveness: Liveness | None = None,
     ) -> None:
         self._store = JsonStore(store)
@@ -215,7 +215,7 @@ class RankRendezvous:
         self._size = size
         self._record = record
         self._process = process
-        self._checks = checks
+        self._deadlock = deadlock
         self._liveness = liveness or Liveness()
         self._on_all_present = on_all_present  # Called with the session name and every rank's record.
         self._pending_join: Any = None
@@ -486,8 +486,8 @@ class RankRendezvous:
         departed.pop(self._rank, None)
         if departed or self._process.clock() >= self._next_missing_rank_check_at:
             self._next_missing_rank_check_at = self._process.clock() + CHECK_INTERVAL_S
-            for check in self._checks:  # Run these first, because they may explain why a rank left.
-                check.run(self._missing())
+            if self._deadlock:  # Run this first, because it may explain why a rank left.
+                self._deadlock.run(self._missing())
         if departed:
             # Name every departed rank. Some may have left only because they got this error about another.
             reasons = (
@@ -590,7 +590,7 @@ class RankRendezvous:
 
     def _timeout_error(self) -> errors.DeadlineExceeded:
         missing = self._missing()
-        details = "".join(check.describe_missing(missing) for check in self._checks)
+        details = self._deadlock.describe_missing(missing) if self._deadlock else ""
         return errors.DeadlineExceeded(
             f"Group {self._name!r} of {self._size} ranks did not form within the timeout of "
             f"{self._timeout_s:g} s. It is missing {format_ranks(missing)}. Every rank must be able to "
@@ -744,41 +744,6 @@ def check_versions(name: str, rank: int, records: Mapping[int, Mapping[str, obje
 
 def _as_dict(value: object) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
-
-
-class LegacyProtocolCheck:
-    """Detects ranks that run protocol version 1, and gives both sides a ``VersionMismatch``.
-
-    Version 1 uses different store keys, so without this check both sides would wait until they time out.
-    """
-
-    def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: JsonRecord) -> None:
-        self._store = JsonStore(PrefixStore(f"of {_members_key(ranks)}", store) if ranks else store)
-        self._name = name
-        self._rank = rank
-        # Report at least version 2, so that a version 1 rank always rejects this record.
-        self._own_record = dict(record, software=dict(record["software"], protocol=max(2, messages.PROTOCOL)))
-        self._published = False
-
-    def run(self, missing: Iterable[int]) -> None:
-        """Raise ``VersionMismatch`` if a missing rank is waiting under the keys of protocol version 1.
-
-        This rank also publishes its own record under those keys, with a version that the old ranks reject.
-        """
-        if not self._published:
-            self._published = True
-            self._store.set(f"rank/{self._rank}/1", self._own_record)
-        for rank in missing:
-            record = self._store.get(f"rank/{rank}/1") or {}
-            member = _as_dict(record.get("member"))
-            same_host = member.get("host") == self._own_record["member"]["host"]
-            pid = member.get("pid")
-            is_stale = same_host and not (isinstance(pid, int) and processes.is_alive(pid))
-            if _as_dict(record.get("software")).get("protocol") == 1 and not is_stale:
-                check_versions(self._name, self._rank, {self._rank: self._own_record, rank: record})
-
-    def describe_missing(self, missing: Iterable[int]) -> str:
-        return ""
 
 
 # --------------------------------------------------------- ranks that wait for each other in different groups

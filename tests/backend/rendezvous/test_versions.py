@@ -5,10 +5,8 @@ Each machine in these jobs has its own peer. A machine's peer and ranks normally
 
 from __future__ import annotations
 
-import json
 import logging
 import os
-import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,7 +19,6 @@ import torch.distributed as dist
 from support.peers.processes import Fleet
 from support.ranks.pool import Pool
 from support.running.waiting import wait_until
-from torch._C._distributed_c10d import HashStore
 
 from frogzmq import __version__
 from frogzmq.backend.rendezvous import new_group
@@ -157,27 +154,6 @@ def test_versions_are_shown_in_peek_and_logged_once(own_pool: Pool, tmp_path: Pa
     assert "torch 2.99.1, python " in warnings[0]
     assert warnings[0].endswith(" on rank 1.")
     assert not [line for line in lines[1] + lines[2] if "different but compatible versions" in line]
-
-
-def test_ranks_of_the_first_release_are_found_under_their_old_keys_and_refused() -> None:
-    store = HashStore()
-    dead_pid = 1 << 22  # Larger than any valid PID.
-    member = {"pid": os.getpid(), "host": socket.gethostname()}
-    old_record = {
-        "member": member,
-        "software": new_group.software_versions() | {"protocol": 1, "frogzmq": "0.1.0"},
-    }
-    store.set("rank/1/1", json.dumps(old_record))
-    store.set("rank/2/1", json.dumps(old_record | {"member": member | {"pid": dead_pid}}))  # left by a crash
-    legacy_check = new_group.LegacyProtocolCheck(
-        store, "0", [], 0, {"member": member, "software": new_group.software_versions()}
-    )
-    legacy_check.run([2, 3])
-    assert json.loads(store.get("rank/0/1"))["software"]["protocol"] > 1  # The old rank refuses us by this.
-    with pytest.raises(
-        VersionMismatch, match=r"rank 1 of group '0' on machine .*frogzmq 0\.1\.0.* speaks 1\."
-    ):
-        legacy_check.run([1, 3])
 
 
 def test_record_without_versions_counts_as_a_different_protocol() -> None:
