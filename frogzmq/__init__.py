@@ -14,6 +14,8 @@ import warnings
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from frogzmq import pickles
+
 if TYPE_CHECKING:
     from frogzmq.algorithms.replica_sync import keep_in_sync
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
@@ -206,6 +208,8 @@ def __getattr__(name: str) -> Any:
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
+
+pickles.register_old_modules()
 
 # If torch is still being imported, it calls `_autoload` itself when it has finished.
 if getattr(getattr(sys.modules.get("torch"), "distributed", None), "Backend", None) is not None:

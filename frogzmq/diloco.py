@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import logging
 import secrets
-import sys
 from typing import Any, Generic, TypeVar
 
 import torch
 import torch.distributed as dist
 
+from frogzmq import pickles
 from frogzmq.algorithms.diloco.blocking import BlockingDiLoCo
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
@@ -41,9 +41,6 @@ STREAMING_LR = 0.4
 STARTUP_TIMEOUT_S = 120.0
 
 logger = logging.getLogger(__name__)
-
-# Pickles of earlier releases refer to the settings by this module name.
-sys.modules["frogzmq.team.outer.rules"] = sys.modules[OuterSettings.__module__]
 
 T = TypeVar("T")
 
@@ -133,8 +130,8 @@ class DiLoCo:
         ```
     """
 
-    # Instances are pickled in users' checkpoints, so attribute names must not change.
-    # At most one of these two is set, and neither in a Team. Older pickles rely on the class defaults.
+    # Instances are pickled in users' checkpoints, so a renamed attribute needs a migration in `pickles`.
+    # At most one of these two is set, and neither in a Team.
     _blocking: BlockingDiLoCo | None = None
     _stream: _Stream | None = None
 
@@ -210,10 +207,7 @@ class DiLoCo:
             self._stream = _Stream(OuterState(model, self._settings), frog_group, self.report)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Load a pickle. Earlier releases kept the state of blocking DiLoCo in this object."""
-        vars(self).update(state)
-        if "_anchor" in state:
-            self._blocking = BlockingDiLoCo.take_from(vars(self))
+        vars(self).update(pickles.migrate_diloco(state, BlockingDiLoCo))
 
     def for_team(self, model: torch.nn.Module) -> OuterSettings:
         """Return the settings that a `Team` trains with. `Team` calls this, and user code does not need to.

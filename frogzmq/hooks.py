@@ -9,21 +9,8 @@ Each hook computes something different from plain DDP, so no backend option enab
 explicitly. If a hook can leave out contributions, its `Report` says how many. DiLoCo is in `frogzmq.diloco`.
 """
 
-import sys
-
-# Pickles of earlier releases refer to the helper classes by this module's name.
-from frogzmq.algorithms.hooks import (  # noqa: F401
-    EveryKState,
-    FreshState,
-    Passes,
-    QuantizedState,
-    _Exchange,
-    _Kept,
-    _SentBucket,
-    every_k,
-    fresh_only,
-    quantized,
-)
+from frogzmq import pickles
+from frogzmq.algorithms.hooks import EveryKState, FreshState, QuantizedState, every_k, fresh_only, quantized
 from frogzmq.algorithms.report import Report, StepReport
 
 __all__ = [
@@ -37,5 +24,4 @@ __all__ = [
     "quantized",
 ]
 
-for _old in ("every", "fresh", "passes", "quantized", "report"):  # module names in pickles of release 0.1.0
-    sys.modules[f"{__name__}.{_old}"] = sys.modules[__name__]
+__getattr__ = pickles.find_hook_helper

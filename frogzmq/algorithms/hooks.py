@@ -1,8 +1,8 @@
 """The DDP communication hooks. `frogzmq.hooks` exports them and gives an overview."""
 
 # Do not add `from __future__ import annotations`: DDP compares a hook's annotations with the actual classes.
-# Hook states are pickled in users' checkpoints. Their attribute names, the names of this module and its
-# helper classes, and the names of the methods that are passed to `Passes` must therefore not change.
+# Hook states are pickled in users' checkpoints, with their helper classes and the methods that are passed to
+# `Passes`. See `frogzmq.pickles` before you rename any of them.
 
 import time
 from collections import deque
@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import GradBucket
 
+from frogzmq import pickles
 from frogzmq.algorithms.all_reduce import QuantizedAllReduce, TorchTransport, WaitForShards
 from frogzmq.algorithms.quantize import BLOCK, decode_into
 from frogzmq.algorithms.report import Report
@@ -368,12 +369,7 @@ class QuantizedState:
         self._passes = Passes(self._finish, self._step.clear)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Load a pickle. Those of release 0.1.0 have no ``bits`` and store each shard as one row."""
-        vars(self).update({"bits": 8, **state})
-        for index, (parameters, input_error, sum_error) in self._kept.items():
-            self._kept[index] = _Kept(
-                parameters, input_error.view(len(input_error), -1, BLOCK), sum_error.view(-1, BLOCK)
-            )
+        vars(self).update(pickles.migrate_quantized_state(state))
 
     def _residual_of(self, bucket: GradBucket, world_size: int) -> _Kept:
         """Return the bucket's quantization error, or zeros if the bucket is new.

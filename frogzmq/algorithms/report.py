@@ -1,7 +1,6 @@
 """Counts the contributions that a communication hook or DiLoCo used and skipped."""
 
-# Reports are pickled in users' checkpoints, so the names of this module, its classes and their attributes
-# must not change.
+# Reports are pickled in users' checkpoints. See `frogzmq.pickles` before you rename anything.
 
 from collections import deque
 from typing import NamedTuple

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -27,8 +25,7 @@ class BlockingDiLoCo:
         group: The process group, or None for all ranks.
     """
 
-    # Instances are pickled in users' checkpoints, so the names of the module, class and attributes must not
-    # change.
+    # Instances are pickled in users' checkpoints. See `frogzmq.pickles` before you rename anything.
 
     def __init__(
         self,
@@ -53,15 +50,6 @@ class BlockingDiLoCo:
         self._velocity = torch.zeros_like(self._anchor)
         # The exchange in flight: (all-reduce, pseudo-gradient, local parameters when it started).
         self._pending: tuple[dist.Work, Tensor, Tensor] | None = None
-
-    @classmethod
-    def take_from(cls, state: dict[str, Any]) -> BlockingDiLoCo:
-        """Create an instance by removing its attributes from a pickled ``DiLoCo`` of an earlier release."""
-        public = ("every", "lr", "momentum", "nesterov", "overlap", "group", "size", "report", "inner_steps")
-        private = ("_unsent", "_parameters", "_anchor", "_velocity", "_pending")
-        instance = cls.__new__(cls)
-        vars(instance).update({name: state.pop(name) for name in public + private})
-        return instance
 
     def step(self) -> bool:
         """Count one inner step, and exchange if that is due. Returns whether the model changed."""

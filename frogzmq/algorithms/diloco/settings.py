@@ -9,7 +9,7 @@ from torch import Tensor
 from frogzmq.fabric.wire.limits import TEAM_MEMBERS
 
 
-# Instances are pickled in users' checkpoints, so the names of the module, class and fields must not change.
+# Instances are pickled in users' checkpoints. See `frogzmq.pickles` before you rename anything.
 @dataclass(frozen=True)
 class OuterSettings:
     """The arguments of ``frogzmq.diloco.DiLoCo``, which documents them."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from frogzmq import pickles
 from frogzmq.backend.tensors.conversion import Bytes
 from frogzmq.base.advice import option
 from frogzmq.base.files import disk_of, expand_path
@@ -104,8 +105,6 @@ class Checkpoint:
         team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
         ```
     """
-
-    _has_default_interval = False  # pickles of earlier releases lack it
 
     def __init__(
         self, folder: str | os.PathLike[str], *, steps: int | None = None, seconds: float | None = None
@@ -202,11 +201,11 @@ class Checkpoint:
         return CheckpointWriter(self.save)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle only the settings. Pickles name this module, so the class must stay in it."""
+        """Pickle only the settings. See ``frogzmq.pickles`` before you rename or move anything."""
         return {name: getattr(self, name) for name in ("folder", "steps", "seconds", "_has_default_interval")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update(pickles.migrate_checkpoint(state))
         self._init_process_state()
 
     # ------------------------------------------------------------------------------ reading
