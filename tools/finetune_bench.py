@@ -1,1 +1,0 @@
-benchmarks/finetune_bench.py

@@ -1,1 +1,0 @@
-benchmarks/launch_bench.py

@@ -1,1 +1,0 @@
-benchmarks/queue_bench.py

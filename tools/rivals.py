@@ -1,1 +1,0 @@
-benchmarks/rivals.py

@@ -1,1 +1,0 @@
-benchmarks/store_bench.py

@@ -1,1 +1,0 @@
-benchmarks/streaming_bench.py

@@ -1,1 +1,0 @@
-benchmarks/team_memory.py
