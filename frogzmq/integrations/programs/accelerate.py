@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from frogzmq.integrations.programs.refusals import refuse_torchrun
 
-logger = logging.getLogger("frogzmq.programs.accelerate")
+logger = logging.getLogger(__name__)
 
 
 @cache

@@ -21,7 +21,7 @@ from frogzmq.team.context import current_context
 from frogzmq.team.launch.names import team_name
 from frogzmq.team.launch.training import begin_training
 
-logger = logging.getLogger("frogzmq.programs.training_runs")
+logger = logging.getLogger(__name__)
 
 _QUANTIZED_BITS = {"int8": 8, "fp4": 4}
 
