@@ -73,7 +73,6 @@ option("--learning-rate", type=float, default=1e-3, help="the initial learning r
 option("--output", default="lora-run", help="the directory for checkpoints and the adapter")
 option("--resume", action="store_true", help="continue the run in --output, even after a change or its end")
 option("--job", help="the team's name, with which its members may differ in options such as --max-memory")
-option("--paragraphs", action="store_true", help="make the samples of earlier releases, to resume their runs")
 args = parser.parse_args()
 
 if not args.data.exists():
@@ -96,20 +95,14 @@ if has_gpu and not (torch.version.hip and torch.__version__ < "2.10"):
         gpu_dtypes.append("bfloat16")
 if has_gpu and args.dtype not in gpu_dtypes:
     parser.error(f"TRL cannot use --dtype {args.dtype} here. Use {' or '.join(gpu_dtypes)} on all machines.")
-data_options = ("columns", "encoding", "tsv_quotes", "max_length", "eval_samples")
-reading = {name: vars(args)[name] for name in data_options}
-if args.paragraphs and any(value is not None for value in reading.values()):
-    parser.error("--paragraphs cannot be combined with other options that change the samples.")
 
 try:
     tokenizer = AutoTokenizer.from_pretrained(args.model)
 except (OSError, ValueError) as error:
     parser.error(f"Cannot load {args.model}. Check that --model is a Hub name or a directory. {error}")
+data_options = ("columns", "encoding", "tsv_quotes", "max_length", "eval_samples")
 try:
-    if args.paragraphs:
-        data = training_data.load_paragraphs(args.data)
-    else:
-        data = training_data.load(args.data, tokenizer, **reading)
+    data = training_data.load(args.data, tokenizer, **{name: vars(args)[name] for name in data_options})
 except (training_data.DataError, OSError, RecursionError) as error:
     parser.exit(2, f"{parser.prog}: error: {error}\n")
 steps_per_epoch = math.ceil(len(data.train) / args.batch_size)

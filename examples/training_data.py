@@ -168,15 +168,3 @@ def _make_samples(sources: Sources, maker: SampleMaker) -> Generator[Sample, Non
     if not samples:
         raise DataError(" ".join(["There are no samples to train on.", *notes]))
     return digest.hexdigest(), "\n".join([f"{samples:,} samples, {tokens:,} tokens.", *notes])
-
-
-def load_paragraphs(path: Path) -> TrainingData:
-    """Make the samples of earlier releases. Their checkpoints depend on every detail of this function."""
-    with data_files.open_text(path, "utf-8-sig") as stream:
-        paragraphs = [" ".join(block.split()) for block in stream.read().split("\n\n") if block.strip()]
-    if len(paragraphs) < 10:
-        raise DataError(f"--paragraphs needs at least 10 paragraphs, but {path} has {len(paragraphs)}.")
-    test_size = min(len(paragraphs) // 10, MAX_EVAL_SAMPLES)
-    parts = Dataset.from_dict({"text": paragraphs}).train_test_split(test_size=test_size, seed=0)
-    summary = f"Read {path} as {len(paragraphs):,} paragraphs. Only the first 128 tokens of each are used."
-    return TrainingData(parts["train"], parts["test"], 128, summary, team_options={})

@@ -103,38 +103,11 @@ def test_the_example_trains_on_completions_in_four_bits(members, tmp_path):
     run_in_member(members, train_in_four_bits, tmp_path)
 
 
-def train_as_earlier_releases_did():
-    """Stop after two steps, and return the tokens of the training samples."""
-    from datasets import Dataset
-    from peft import LoraConfig
-    from trl import SFTConfig, SFTTrainer
-
-    from frogzmq.integrations.transformers import prepare_trainer
-
-    texts = [" ".join(paragraph.split()) for paragraph in PARAGRAPHS]
-    data = Dataset.from_dict({"text": texts}).train_test_split(test_size=4, seed=0)
-    batch = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 4}
-    evaluation = {"eval_strategy": "steps", "eval_steps": 10}
-    config = SFTConfig(
-        "lora-run", max_steps=2, max_length=128, learning_rate=1e-3, bf16=False, **batch, **evaluation
-    )
-    adapter = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear")
-    trainer = SFTTrainer("model", config, None, data["train"], data["test"], peft_config=adapter)
-    prepare_trainer(trainer).train()
-    return trainer.train_dataset["input_ids"][:]
-
-
 def resume_runs(directory):
     prepare(directory)
-    with as_new_script():
-        samples = train_as_earlier_releases_did()
-    with pytest.raises(ConfigError, match="Cannot resume from .* it was trained on"):
-        run_example("text.txt --steps 3 --resume")
-    assert run_example("text.txt --steps 3 --resume --paragraphs").train_dataset["input_ids"][:] == samples
-
     run_example("text.txt --steps 1")
     with pytest.raises(ConfigError, match="Cannot resume from .* it was trained on"):
-        run_example("text.txt --steps 2 --resume --paragraphs")
+        run_example("text.txt --steps 2 --resume --eval-samples 0")
     trainer = run_example("text.txt --steps 2 --resume --learning-rate 0.5")
     assert (trainer.state.global_step, trainer.lr_scheduler.base_lrs[0]) == (2, 0.5)
 
@@ -142,4 +115,4 @@ def resume_runs(directory):
 @pytest.mark.table("data")
 def test_resume_needs_as_many_samples_as_before_and_applies_the_other_options(members, tmp_path):
     log = run_in_member(members, resume_runs, tmp_path)
-    assert re.findall(r"Loaded the checkpoint for step (\d+)", log) == ["2", "1"]
+    assert re.findall(r"Loaded the checkpoint for step (\d+)", log) == ["1"]
