@@ -24,7 +24,6 @@ from frogzmq.fleet.remote.dependencies.commands import check_command, frameworks
 from frogzmq.fleet.remote.dependencies.local_indexes import report_local_indexes
 from frogzmq.fleet.remote.launcher import preflight
 from frogzmq.fleet.remote.launcher.elasticity import find_elastic_api
-from frogzmq.fleet.remote.launcher.fixed_names import refuse_fixed_names
 from frogzmq.fleet.remote.launcher.paths import Shipped, is_within, overlap, relative_to
 from frogzmq.fleet.remote.launcher.placement import Sizes
 from frogzmq.fleet.remote.launcher.preflight import Report
@@ -172,8 +171,6 @@ def check_contents(
     preflight.check_arguments(request.arguments, shipped, report)
     preflight.check_variables(variables, env, shipped, report)
     preflight.check_size(found, report)
-    if sweep:
-        refuse_fixed_names(root, shipped, entry_points, search_path)
     listed = [lister.share(share) for share in shares]
     preflight.report_left_out(root, selection, lister.withheld, report)
     models = [huggingface.locate(name.removeprefix(huggingface.PREFIX), env, report) for name in model_names]
