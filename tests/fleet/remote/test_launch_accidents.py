@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import re
 import subprocess
 import sys
 import threading
@@ -181,13 +182,14 @@ for path in ("runs/1/model.pt", "red\x1b[31m", "out/good", "out/back\\slash\x1b[
     ]
 
 
-def test_a_failure_on_an_ignored_module_names_the_rule(cluster):
+def test_a_job_that_fails_on_an_ignored_module_has_listed_it(cluster):
     Path("lib").mkdir()
     Path("lib/model.py").touch()
     Path("train.py").write_text("import lib.model", encoding="utf-8")
     text = run(cluster.machines[0], "run", "--on", "a", "--on", "b", "train.py", code=1)
     assert "fixed size of 2 machines" in text
-    assert "because of the rule `lib/` in .gitignore, line 2. To ship it, add --share lib." in text
+    assert re.search(r"These ignored paths are not shipped: .*lib/.* Use --share", text)
+    assert "No module named 'lib'" in text
 
 
 def test_a_jobs_files_are_not_announced_but_their_digest_works(cluster, tmp_path):

@@ -10,10 +10,9 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import JobState, Results
 from frogzmq.fleet.commands import EXIT_ERROR
 from frogzmq.fleet.remote.launcher.fetching import Fetch, is_running
-from frogzmq.fleet.remote.launcher.history import launch_id
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep, list_sweeps, require_same_protocol
-from frogzmq.fleet.remote.launcher.missing_files import explain_failure, explain_missing_output
+from frogzmq.fleet.remote.launcher.missing_output import explain_missing_output
 from frogzmq.fleet.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.session import summary
@@ -99,7 +98,7 @@ class Conclusion:
                 is_complete = self._conclude_line(job, job.info.sweep.line)
             else:
                 is_complete = self._conclude_job(job) and (has_log or self._was_followed)
-            self._explain_missing_files(job)
+            self._explain_missing_output(job)
             self._incomplete.pop(job.job_id, None)  # an earlier attempt
             if not is_complete:
                 self._incomplete[job.job_id] = job
@@ -214,17 +213,11 @@ class Conclusion:
         )
         return True
 
-    def _explain_missing_files(self, job: Job) -> None:
-        """Say why a file was missing, if a job that this machine has launched failed for lack of it."""
+    def _explain_missing_output(self, job: Job) -> None:
         failed = [machine for machine, status in job.known.items() if status.state is JobState.FAILED]
-        project = self._cluster.records.project(launch_id(job.info)) if failed else None
-        if project is not None:
-            sources = [self._session.logs.source(job, machine) for machine in failed]
-            output = "\n".join(map(self._display.recent_output, sources))
-            texts = explain_failure(project, output)
-            texts += explain_missing_output(project, job, output)
-            for text in texts:
-                self._display.say(text)
+        sources = [self._session.logs.source(job, machine) for machine in failed]
+        for text in explain_missing_output(job, "\n".join(map(self._display.recent_output, sources))):
+            self._display.say(text)
 
 
 def _is_live(job: Job) -> bool:
