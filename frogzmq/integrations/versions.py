@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Iterable
 from importlib.metadata import PackageNotFoundError, version
+
+from packaging.version import Version
 
 from frogzmq.errors import ConfigError
 
@@ -24,7 +25,7 @@ _warned: set[str] = set()
 
 
 def _release(installed: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", installed)[:2]))
+    return Version(installed).release[:2]
 
 
 def _install_tested(package: str) -> str:
