@@ -14,8 +14,8 @@ from torch import Tensor
 
 from frogzmq.backend.tensors.accelerator import accelerator_of
 from frogzmq.backend.tensors.staging import DeviceTransfer
+from frogzmq.base.background import BackgroundThread
 from frogzmq.base.platform import forks
-from frogzmq.streaming.background import BackgroundThread
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.files import Region
 from frogzmq.streaming.placement import DEVICE_BUFFER_BLOCKS, Tier

@@ -152,7 +152,8 @@ import sys, threading, torch
 from pathlib import Path
 from support.frameworks.streamed import load_streamed, make_input
 from frogzmq.base.platform import files
-from frogzmq.streaming import background, stream
+from frogzmq.base import background
+from frogzmq.streaming import stream
 
 model = load_streamed(Path(sys.argv[1]))
 stream.READ_TIMEOUT_S = background.EXIT_TIMEOUT_S = 0.01
