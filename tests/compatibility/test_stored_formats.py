@@ -62,7 +62,7 @@ NOT_DECLARED = [STORED / "read.json", STORED / "record.json"]  # test_stored.py 
 DROPPED_KEYS = {
     "queue": {"assigned", "receipts", "outcome", "reason", "stop", "format"},
     "manifest of a state": {"changed", "first_step"},
-    "record of a worker's job": {"is_trimmed", "changed", "has_trained"},
+    "record of a worker's job": {"is_trimmed", "output_digest", "changed", "has_trained"},
     "journal of training runs": {"changed", "has_trained"},
     "history of jobs": {"changed", "has_trained"},
     "record of a launch": {"recipe", "stale_recipe"},

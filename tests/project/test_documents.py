@@ -248,4 +248,4 @@ def test_the_api_reference_lists_every_public_name() -> None:
     page = (DOCS / "reference" / "api.md").read_text()
     documented = set(re.findall(r"^::: frogzmq\.(\w+)$", page, re.MULTILINE))
     assert "errors" in documented
-    assert set(frogzmq.__all__) - documented - set(vars(errors)) == {"__version__", "waiting"}
+    assert set(frogzmq.__all__) - documented - set(vars(errors)) == {"__version__"}

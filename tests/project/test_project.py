@@ -59,7 +59,6 @@ def test_public_names_are_pinned() -> None:
         "receipts",
         "register",
         "stats",
-        "waiting",
     ]
     assert all(getattr(frogzmq, name) is not None for name in frogzmq.__all__)
 

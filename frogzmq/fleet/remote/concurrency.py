@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from frogzmq.base.background import BackgroundThread
+
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
@@ -36,13 +38,4 @@ class KeyLocks:
 
 def in_background(work: Callable[[], T]) -> Future[T]:
     """Call ``work`` in a daemon thread. The threads of an executor would delay the exit of the process."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="frogzmq-background", daemon=True).start()
-    return future
+    return BackgroundThread("frogzmq-background").submit(work)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import posixpath
 from collections.abc import Mapping, Sequence
-from itertools import accumulate, islice
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.base.credentials import is_credential
 from frogzmq.base.files import describe_os_error
 from frogzmq.base.platform.files import home_dir
-from frogzmq.base.platform.shell import quote
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fabric.keys.keys import KEY_FILE
@@ -188,31 +187,3 @@ def _inner_links(root: Path, links: list[str], shipped: set[str], trees: list[Pa
                 is_direct = hop in names or hop == resolved.as_posix()
                 kept[link] = target if is_direct else posixpath.relpath(resolved.as_posix(), parent or ".")
     return kept
-
-
-def explain_exclusion(root: Path, path: str, to_share: str = "") -> str:
-    """Return why ``select`` leaves out the existing ``path`` and how to ship it, or "" if it does not.
-
-    The advice is to share ``to_share``, or else the outermost directory that was left out.
-    """
-    rules, root_prefix = inherited_rules(root)
-    for current in accumulate(path.split("/"), posixpath.join):
-        name = posixpath.basename(current)
-        prefix = current.removesuffix(name)
-        present = [marker for marker in (".git", ".gitignore") if os.path.lexists(root / prefix / marker)]
-        rules = rules.inside(root / prefix, root_prefix + prefix, present)
-        is_link = (root / current).is_symlink()
-        if is_never_shipped(name) or is_environment(root / current):
-            return f"{path} was not shipped, because .git, caches and virtual environments never are."
-        if is_credential(os.fspath(root / current)):
-            reason, to_share = "it looks like a credential", current
-        elif rule := rules.ignoring(root_prefix + current, (root / current).is_dir() and not is_link):
-            text, file = rule.text.decode(errors="replace"), os.path.relpath(rule.file, root)
-            reason = f"of the rule `{text}` in {file}, line {rule.line}"
-        elif is_link and not (root / current).resolve().is_relative_to(root):
-            reason = f"{current} is a link that leads out of the working directory"
-        else:
-            continue
-        option = f"--share {quote(to_share or current)}"
-        return f"{path} was not shipped, because {reason}. To ship it, add {option}."
-    return ""

@@ -108,7 +108,7 @@ def _create_team(training: Training, job: str, checkpoint: Path | None) -> Team:
 
 
 def _has_both_members(team: Team) -> bool:
-    return len(team.shares) == 2 and all(team.shares.values())
+    return len(team.local_batch_sizes) == 2 and all(team.local_batch_sizes.values())
 
 
 def _join(rank: Rank) -> None:

@@ -85,7 +85,7 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
         loss: Any = nn.functional.cross_entropy(model(x), y) + tally[index].mean()
         loss.backward()
         finished_at = time.monotonic()
-        indices = _verified_indices(tally, team.counted)
+        indices = _verified_indices(tally, team.global_indices)
         optimizer.step()
         model.zero_grad()
         if indices:
@@ -100,7 +100,7 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
                 indices,
                 samples if team.is_epoch_end else 0,
                 len(x),
-                len(team.shares),
+                len(team.local_batch_sizes),
                 workloads.example_module().parameter_hash(model),
                 psutil.Process().memory_info().rss,
             )
