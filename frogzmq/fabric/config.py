@@ -213,6 +213,7 @@ _QUANTITY = re.compile(r"(\d{1,30}(?:\.\d+)?)\s*([^\d\s]*)")
 _BYTE_UNITS = {"": 1, "b": 1}
 _BYTE_UNITS |= {f"{p}b": 1000 ** (i + 1) for i, p in enumerate("kmgt")}
 _BYTE_UNITS |= {f"{p}ib": 1024 ** (i + 1) for i, p in enumerate("kmgt")}
+_BYTE_UNITS |= {p: _BYTE_UNITS[f"{p}ib"] for p in "kmg"}  # as for dd, Docker and Slurm
 _RATE_UNITS = {
     prefix + unit: factor
     for prefix, factor in {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9}.items()
@@ -223,11 +224,13 @@ _TIME_UNITS = {
     "µs": 1e-6,
     "μs": 1e-6,
     "ms": 1e-3,
-    "s": 1.0,
-    "min": 60.0,
-    "h": 3600.0,
-    "d": 86400.0,
+    "s": 1,
+    "m": 60,
+    "min": 60,
+    "h": 3600,
+    "d": 86400,
 }
+_BETWEEN_QUANTITIES = re.compile(r"(?<=[a-zA-Z])\s*(?=\d)")
 _SEED = re.compile(
     r"(?:tcp://)?(\[[0-9a-f:.%\w]+\]|[a-z0-9_.-]+):([0-9]{1,5})(?:/([0-9a-f]{64}))?", re.IGNORECASE
 )
@@ -248,10 +251,15 @@ def _parse_quantity(value: object, units: Mapping[str, float], expected: str) ->
     return float(match[1]) * units[match[2].lower()]
 
 
-def as_bytes(value: object) -> object:
-    """Convert a size such as ``"512MiB"`` to bytes. Values other than strings are left to pydantic."""
+def bytes_in(text: str) -> int:
+    """Convert a size such as ``"512MiB"`` to bytes. ``pydantic.ByteSize`` would read ``"1,5GB"`` as 1."""
     expected = "a number of bytes, or a size with a unit such as '512MiB' or '2GiB'"
-    return int(_parse_quantity(value, _BYTE_UNITS, expected)) if isinstance(value, str) else value
+    return int(_parse_quantity(text, _BYTE_UNITS, expected))
+
+
+def as_bytes(value: object) -> object:
+    """Convert a string to bytes. Other values are left to pydantic."""
+    return bytes_in(value) if isinstance(value, str) else value
 
 
 def _check_cache_size(size: int) -> int:
@@ -260,17 +268,18 @@ def _check_cache_size(size: int) -> int:
     return size
 
 
-def as_rate(value: object) -> object:
+def as_rate(value: object) -> float:
     """Convert a rate such as ``"40Mbit"`` to bits per second."""
     return _parse_quantity(value, _RATE_UNITS, "a rate such as '40Mbit', '1Gbit' or '500kbit'")
 
 
-def as_seconds(value: object) -> object:
-    """Convert a duration such as ``"35ms"`` to seconds."""
-    return _parse_quantity(value, _TIME_UNITS, "a duration such as '200us', '35ms', '60s' or '10min'")
+def as_seconds(value: object) -> float:
+    """Convert a duration such as ``"35ms"`` or ``"1h 30m"`` to seconds."""
+    expected = "a duration such as '200us', '35ms', '60s' or '10min'"
+    return sum(_parse_quantity(part, _TIME_UNITS, expected) for part in _BETWEEN_QUANTITIES.split(str(value)))
 
 
-def as_fraction(value: object) -> object:
+def as_fraction(value: object) -> float:
     """Convert a percentage such as ``"0.5%"`` to a fraction."""
     return _parse_quantity(value, {"%": 1}, "a percentage such as '0.5%'") / 100
 

@@ -44,6 +44,7 @@ def test_explicit_file_overrides_frogzmq_config(tmp_path: Path, toml) -> None:
         ("'1.5 MiB'", 3 << 19),
         ("'3MB'", 3_000_000),
         ("'2gib'", 2 << 30),
+        ("'2G'", 2 << 30),
     ],
 )
 def test_sizes_may_have_units(toml, text: str, value: int) -> None:

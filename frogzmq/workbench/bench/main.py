@@ -7,7 +7,7 @@ import signal
 import time
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 import typer
 from rich.console import Console
@@ -53,6 +53,13 @@ def _parse_numbers(text: str, option: str) -> list[int]:
         ) from None
 
 
+def parse_sizes(text: str) -> tuple[int, ...]:
+    try:
+        return tuple(map(parse_size, text.split(",")))
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--sizes") from None
+
+
 def make_spec(
     sizes: str, seconds: float, backends: str, collectives: bool = False, ddp: bool = False
 ) -> Spec:
@@ -63,10 +70,7 @@ def make_spec(
         selected, default_sizes = (DDP,), (DDP_SIZE,)
     elif collectives:
         selected, default_sizes = COLLECTIVES, (COLLECTIVES_SIZE,)
-    try:
-        parsed_sizes = tuple(parse_size(item) for item in sizes.split(",")) if sizes else default_sizes
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="--sizes") from None
+    parsed_sizes = parse_sizes(sizes) if sizes else default_sizes
     names = tuple(name.strip() for name in backends.split(","))
     if len(names) < 2 or not all(names):
         raise typer.BadParameter(
@@ -122,7 +126,7 @@ def check_divisible(spec: Spec, layouts: list[RankLayout]) -> None:
 def make_lan_spec(rate: str, sizes: tuple[int, ...], training: bool, quick: bool) -> LanSpec:
     """Parse ``--lan``. Empty ``sizes`` select the defaults. Raises ``typer.BadParameter`` for a bad rate."""
     try:
-        rate_bps = cast(float, as_rate(rate))
+        rate_bps = as_rate(rate)
     except ValueError:
         rate_bps = 0.0
     if not MIN_LAN_BPS <= rate_bps <= MAX_LAN_BPS:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import dataclass
 from enum import Enum
 from typing import Literal
@@ -12,6 +11,7 @@ from pydantic import BaseModel
 
 from frogzmq.base.compat import module_command
 from frogzmq.base.text import plural
+from frogzmq.fabric.config import bytes_in
 
 DEFAULT_SIZES = (4, 4 << 10, 256 << 10, 4 << 20, 64 << 20)
 """The default tensor sizes in bytes."""
@@ -25,7 +25,6 @@ WORKER_MODULE = "frogzmq.workbench.bench.worker"
 MAX_SIZE = 4 << 30
 MAX_BLOCK_ITERATIONS = 48
 """Limits the length of a block, so that the backends alternate often."""
-_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 
 class Extent(Enum):
@@ -147,10 +146,12 @@ def parse_size(text: str) -> int:
     Raises:
         ValueError: If the text is malformed, or the size is too large or not a positive multiple of 4.
     """
-    match = re.fullmatch(r"(\d{1,12})\s*([kmg]?)(?:i?b)?", text.strip().lower())
-    if not match:
-        raise ValueError(f"Cannot parse the size {text!r}. Use a size such as 4, 4k, 256KiB or 64M.")
-    size = int(match[1]) * _UNITS[match[2]]
+    try:
+        size = bytes_in(text)
+    except ValueError:
+        raise ValueError(
+            f"Cannot parse the size {text!r}. Use a size such as 4, 4k, 256KiB or 64M."
+        ) from None
     if size < 4 or size % 4:
         raise ValueError(
             f"The size {text!r} is {size} bytes, but a float32 tensor needs a positive multiple of 4."

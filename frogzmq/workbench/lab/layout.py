@@ -7,6 +7,7 @@ of the models below. See ``peers/labs`` for examples.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -34,11 +35,11 @@ MAX_NETWORKS = 4
 
 
 def _as_queue(value: object) -> object:
-    """Parse a queue size as a duration (a float, in seconds) or else as a size (an int, in bytes)."""
-    try:
-        return as_seconds(value)
-    except ValueError:
-        return as_bytes(value)
+    """Parse a queue size as a size (an int, in bytes) or else as a duration (a float, in seconds)."""
+    for parse in (as_bytes, as_seconds):  # in this order, 1M is not a minute
+        with suppress(ValueError):
+            return parse(value)
+    raise ValueError("a duration such as '100ms', a number of bytes, or a size such as '256KiB'")
 
 
 def _queue_bytes(queue: float, rate: float) -> int:

@@ -7,12 +7,12 @@ import shlex
 import signal
 from contextlib import ExitStack
 from dataclasses import asdict
-from typing import Annotated, cast
+from typing import Annotated
 
 import typer
 
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import as_bytes
+from frogzmq.fabric.config import bytes_in
 from frogzmq.fleet.commands import new_app
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
@@ -53,7 +53,7 @@ def resolve_congestion(name: str, layout: Layout) -> Congestion:
 def parse_bytes(text: str, option: str) -> int:
     """Parse a size such as 8MB. Raises ``ConfigError``, which names ``option``, if it is invalid."""
     try:
-        return cast(int, as_bytes(text))
+        return bytes_in(text)
     except ValueError as error:
         raise ConfigError(f"Invalid value {text!r} for {option}. It must be {error}.") from None
 

@@ -29,11 +29,12 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fleet.commands import console
 from frogzmq.workbench.bench.lab.mpi import find_mpirun, launch
+from frogzmq.workbench.bench.main import parse_sizes
 from frogzmq.workbench.bench.measure import SampleBlock, all_times, parse_message
 from frogzmq.workbench.bench.spec import WORKER_MODULE, Spec
 from frogzmq.workbench.lab.lab import Lab, interrupt_on_signals
 from frogzmq.workbench.lab.layout import Congestion, Layout, load_layout
-from frogzmq.workbench.lab.main import DeclareOption, parse_bytes
+from frogzmq.workbench.lab.main import DeclareOption
 from frogzmq.workbench.lab.run import print_line, run
 
 BACKENDS = ("gloo", "frogzmq")
@@ -91,7 +92,7 @@ def bench(
     if json_path is not None:
         json_path = expand_path(json_path, environment(), "--json")
         check_parent_dir(json_path, "--json")
-    parsed_sizes = tuple(_parse_size(text) for text in sizes.split(","))
+    parsed_sizes = parse_sizes(sizes)
     lengths = dict.fromkeys(parsed_sizes, ops)
     spec = Spec(placement="lab", backends=BACKENDS, sizes=parsed_sizes, passes=rounds, block_lengths=lengths)
     congestion_controls = [_parse_congestion(name) for name in cc.split(",")]
@@ -106,15 +107,6 @@ def bench(
     console().print(table(rows))
     if json_path is not None:
         write_atomic(json_path, json.dumps(rows, indent=1), "benchmark results")
-
-
-def _parse_size(text: str) -> int:
-    nbytes = parse_bytes(text, "--sizes")
-    if nbytes < 4 or nbytes % 4:
-        raise ConfigError(
-            f"Invalid value {text!r} for --sizes. A float32 tensor needs a positive multiple of 4 bytes."
-        )
-    return nbytes
 
 
 def _parse_congestion(name: str) -> Congestion:
