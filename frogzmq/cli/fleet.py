@@ -9,7 +9,6 @@ import typer
 
 from frogzmq.base.files import expand_path
 from frogzmq.base.text import format_bytes
-from frogzmq.cli.options import RuntimeDir
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fleet.commands import EXIT_CHECK_FAILED, print_note
@@ -66,7 +65,6 @@ def add(  # noqa: PLR0913, PLR0917  these are the command's options
     ] = None,
     now: Now = False,
     timeout: Timeout = UPGRADE_TIMEOUT_S,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Install frogzmq on other machines over SSH, pair with them, and start their workers.
 
@@ -86,7 +84,7 @@ def add(  # noqa: PLR0913, PLR0917  these are the command's options
         Destination(target=name, port=port, identity_file=key_file, jump=jump) for name in targets
     ]
     machines = add_machines(
-        runtime, destinations, python, allow or [], hours, timeout, print_note, now=now, address=address
+        destinations, python, allow or [], hours, timeout, print_note, now=now, address=address
     )
     _print_results(machines)
 
@@ -100,7 +98,6 @@ def upgrade(
     ] = None,
     now: Now = False,
     timeout: Timeout = UPGRADE_TIMEOUT_S,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Switch peers and workers to the frogzmq that is installed on this machine, without failing a job.
 
@@ -112,7 +109,7 @@ def upgrade(
     from frogzmq.fleet.install.upgrade import upgrade as upgrade_machines
 
     names = [name.strip() for text in on or [] for name in text.split(",")]
-    _print_results(upgrade_machines(runtime, names, timeout, print_note, now=now))
+    _print_results(upgrade_machines(names, timeout, print_note, now=now))
 
 
 def _print_results(machines: list[Participant]) -> None:

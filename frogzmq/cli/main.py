@@ -7,27 +7,19 @@ the CLI reference, so they are plain text without backticks.
 
 from __future__ import annotations
 
-import gc
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated
 
 import typer
 
 from frogzmq.base import platform
-from frogzmq.cli import hook_options, options, torchrun_options
+from frogzmq.cli import options
 from frogzmq.cli.fleet import add, upgrade
 from frogzmq.cli.jobs.commands import jobs, logs
-from frogzmq.cli.options import RuntimeDir
+from frogzmq.cli.run import RunCommand, run
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import as_range, locate_runtime_dir
-from frogzmq.fleet.commands import (
-    EXIT_CHECK_FAILED,
-    SectionedCommand,
-    new_app,
-    print_note,
-    report_unknown_variables,
-    show_version,
-)
+from frogzmq.fabric.config import locate_runtime_dir
+from frogzmq.fleet.commands import EXIT_CHECK_FAILED, new_app, report_unknown_variables, show_version
 
 SECTIONS = {
     "First steps": ("add", "invite", "join", "worker", "run"),
@@ -37,7 +29,9 @@ SECTIONS = {
     "Manage machines": ("upgrade", "service", "peer", "allow", "deny", "forget", "keygen"),
     "Benchmarks and development": ("bench", "lab", "campaign", "sim"),
 }
-app = new_app("Train PyTorch models on machines that differ, fail, or sit behind slow links.", SECTIONS)
+app = new_app(
+    "Train PyTorch models on machines that differ, fail, or sit behind slow links.", SECTIONS, uses_peer=True
+)
 # options after the first argument are passed on, not parsed
 PASS_THROUGH_ARGS = {"allow_interspersed_args": False}
 DELEGATED_COMMAND = {
@@ -68,7 +62,6 @@ OtherMachine = Annotated[
 @app.command()
 def peer(
     config: ConfigFile = None,
-    runtime: RuntimeDir = None,
     ephemeral: Annotated[
         bool, typer.Option("--ephemeral", help="Exit when the last job on this machine has ended.")
     ] = False,
@@ -97,7 +90,7 @@ def peer(
             )
         from frogzmq.fabric.client import lifecycle
 
-        print(f"Restarted the peer (pid {lifecycle.restart(locate_runtime_dir(explicit=runtime)[0])}).")
+        print(f"Restarted the peer (pid {lifecycle.restart(locate_runtime_dir()[0])}).")
         return
     if stop:
         if config is not None or ephemeral:
@@ -105,224 +98,16 @@ def peer(
         from frogzmq.fabric.client.peer_query import PeerQuery
 
         report_unknown_variables()
-        with PeerQuery(locate_runtime_dir(explicit=runtime)[0]) as running:
+        with PeerQuery(locate_runtime_dir()[0]) as running:
             running.stop()
             print(f"Stopped peer {running.welcome.who.name} (pid {running.welcome.pid}).")
         return
     from frogzmq.fabric.daemon.main import run
 
-    raise typer.Exit(run(config, ephemeral=ephemeral, directory=runtime))
+    raise typer.Exit(run(config, ephemeral=ephemeral))
 
 
-class RunCommand(SectionedCommand):
-    sections: ClassVar = {
-        "Define the job": ("--nnodes", "--nproc-per-node", "--module", "--job", "--node-rank", "--timeout"),
-        "Launch on workers": ("--on", "--share", "--output", "--sync-output", "--env", "--detach"),
-        "Run an unedited program": ("--team", "--as-backend", "--seed"),
-        "Save, resume and recover": (
-            "--resume",
-            "--new",
-            "--checkpoint",
-            "--checkpoint-interval",
-            "--max-restarts",
-            "--alone",
-        ),
-        "Train over slow links": ("--exchange", "--sync-every"),
-        "Divide a team's work": (
-            "--whole-batches",
-            "--batches-per-step",
-            "--broadcast-buffers",
-            "--no-follow",
-        ),
-        "Queue jobs and sweeps": ("--queue", "--sweep", "--rerun", "--retries"),
-        "Share workers with other jobs": ("--gpus", "--gpu-memory", "--time-limit"),
-    }
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        params = [param for param in self.params if not getattr(param, "is_flag", False)]
-        foreign, args = torchrun_options.extract(args, [flag for param in params for flag in param.opts])
-        args = super().parse_args(ctx, args)
-        ctx.obj = torchrun_options.apply(foreign, ctx.params)
-        return args
-
-
-@app.command(cls=RunCommand, context_settings=PASS_THROUGH_ARGS)
-def run(  # noqa: PLR0913  one parameter per option
-    ctx: typer.Context,
-    script: Annotated[
-        str,
-        typer.Argument(
-            metavar="SCRIPT",
-            help="The Python script or installed command that each rank runs, or a module with -m.",
-        ),
-    ],
-    arguments: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="ARGS", help="Arguments for the script. Everything after SCRIPT is passed to it."
-        ),
-    ] = None,
-    *,
-    nnodes: Annotated[
-        str | None,
-        typer.Option(
-            metavar="N",
-            help="Number of machines in the job. For an elastic script that uses frogzmq.Team, give a range "
-            "MIN:MAX, such as 2:8. Default: 1, or with --on all available machines, or with --queue one of "
-            "them.",
-        ),
-    ] = None,
-    nproc_per_node: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            max=4096,
-            help="Number of ranks to start on this machine, or with --on on each machine, or gpu, xpu, cpu "
-            "or auto as for torchrun. Default: 1, or with --on one per accelerator.",
-        ),
-    ] = None,
-    job: Annotated[
-        str,
-        typer.Option(
-            help="Job name. Machines that use the same name join the same job. Default: the script's "
-            "file name, and with --team also a digest of its arguments."
-        ),
-    ] = "",
-    node_rank: Annotated[
-        int,
-        typer.Option(
-            min=-1,
-            max=4095,
-            help="This machine's position in the job, which determines its ranks. With -1, a position is "
-            "assigned automatically. Not allowed with --nnodes MIN:MAX or --on.",
-        ),
-    ] = -1,
-    module: Annotated[
-        bool, typer.Option("-m", "--module", help="Run SCRIPT as a module, like 'python -m'.")
-    ] = False,
-    timeout: Annotated[
-        float,
-        typer.Option(
-            min=1,
-            help="Seconds to wait for all machines to join. Not used with --nnodes MIN:MAX, unless the job "
-            "is queued. To limit how long a job runs, use --time-limit.",
-        ),
-    ] = 1800,
-    new: options.New = False,
-    resume: options.Resume = False,
-    team: hook_options.Team = False,
-    as_backend: hook_options.AsBackend = False,
-    checkpoint: hook_options.CheckpointDir = None,
-    checkpoint_interval: hook_options.CheckpointInterval = None,
-    seed: hook_options.Seed = None,
-    batches_per_step: hook_options.BatchesPerStep = None,
-    exchange: hook_options.Exchange = None,
-    sync_every: hook_options.SyncEvery = None,
-    whole_batches: hook_options.WholeBatches = None,
-    broadcast_buffers: hook_options.BroadcastBuffers = False,
-    alone: hook_options.Alone = None,
-    no_follow: hook_options.NoFollow = False,
-    on: options.Workers = None,
-    share: options.Shares = None,
-    output: options.OutputDir = None,
-    sync_output: options.SyncOutput = None,
-    env: options.Variables = None,
-    detach: options.Detach = False,
-    max_restarts: options.MaxRestarts = None,
-    queue: options.Queue = False,
-    sweep: options.SweepFile = None,
-    rerun: options.Rerun = None,
-    retries: options.Retries = None,
-    time_limit: options.TimeLimit = None,
-    gpus: options.Gpus = None,
-    gpu_memory: options.GpuMemory = None,
-    runtime: RuntimeDir = None,
-) -> None:
-    """Run a training script on one or more machines, like torchrun but without a master address.
-
-    \b
-    Start two ranks on this machine:
-      frogzmq run --nproc-per-node 2 train.py
-
-    \b
-    Train on all workers, and bring the directory 'out' back:
-      frogzmq run --on all --output out train.py
-
-    \b
-    Run an unedited Trainer or Lightning program as a fault-tolerant team:
-      frogzmq run --on all --team --output out trl sft --config sft.yaml
-
-    Without --on, run the same command on every machine, in any order. The machines must be paired first: see
-    'frogzmq invite'. Each line of output is prefixed with its rank.
-
-    With a fixed --nnodes, the job starts when all machines have joined, and it is stopped on all machines if
-    one rank fails. The exit code is 0 if every rank succeeded. With --nnodes MIN:MAX, the processes start
-    immediately and exit independently, their output is prefixed with the local rank, and the exit code covers
-    only this machine's processes.
-
-    With --on, run the command on one machine only. It starts the job on the workers, shows their output, and
-    exits with 0 if the job has finished. Ctrl-C stops the job, but a closed terminal does not.
-    """
-    report_unknown_variables()
-    flags: dict[str, object] = {"checkpoint": checkpoint, "exchange": exchange, "sync_every": sync_every}
-    flags |= {"alone": alone, "whole_batches": whole_batches, "follow": False if no_follow else None}
-    flags |= {"seed": seed, "batches_per_step": batches_per_step}
-    flags |= {"broadcast_buffers": broadcast_buffers or None}
-    flags |= {"checkpoint_interval": options.read_duration("--checkpoint-interval", checkpoint_interval)}
-    hooks = hook_options.read_hooks(team, as_backend, nnodes, flags)
-    choice = options.read_choice(new=new, resume=resume, as_backend=as_backend)
-    if team and nnodes is not None and ":" not in nnodes:
-        count = as_range(nnodes, "--nnodes")[0]
-        nnodes = f"{count}:{count}"
-    if on:
-        if node_rank >= 0:
-            raise ConfigError("--node-rank cannot be combined with --on, which assigns the ranks by itself.")
-        gc.set_threshold(100_000)  # the imports and the listings of files leave no cycles to collect
-        from frogzmq.cli.jobs.launch import launch
-        from frogzmq.fleet.remote.launcher.contents import CommandLine
-        from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
-
-        line = CommandLine(script, arguments or (), module, share or (), _last_output(output), env or ())
-        how = LaunchOptions(
-            ",".join(on), job, nnodes, nproc_per_node or 0, timeout, detach, runtime, max_restarts
-        )
-        how = how._replace(
-            gpus=gpus or 0,
-            queue=queue,
-            sweep=sweep,
-            rerun=rerun,
-            hooks=hooks,
-            choice=choice,
-            retries=retries or 0,
-            time_limit_s=options.read_duration("--time-limit", time_limit),
-            gpu_memory_bytes=options.read_gpu_memory(gpu_memory),
-            sync_output=sync_output,
-        )
-        raise typer.Exit(launch(line, how))
-    _refuse_without_workers({**ctx.params, "no_sync_output": sync_output is False})
-    from frogzmq.cli.run_locally import LocalRun, run_locally
-
-    local = LocalRun(script, arguments or [], module, job, nnodes, nproc_per_node or 1, node_rank, timeout)
-    raise typer.Exit(run_locally(local._replace(choice=choice, scope=ctx.obj), hooks, runtime))
-
-
-def _refuse_without_workers(values: dict[str, object]) -> None:
-    names = ["share", "output", "sync_output", "no_sync_output", "env", "detach"]
-    names += ["queue", "sweep", "rerun", "retries", "gpus", "gpu_memory", "time_limit"]
-    if name := next(filter(values.get, names), None):
-        raise ConfigError(
-            f"--{name.replace('_', '-')} requires --on, as in `frogzmq run --on all`. Otherwise leave it "
-            "out, or if it is meant for the script, put it after the script's name."
-        )
-
-
-def _last_output(outputs: list[str] | None) -> str | None:
-    if outputs and len(set(outputs)) > 1:
-        print_note(
-            f"frogzmq run: warning: --output was given {len(outputs)} times, and only {outputs[-1]} is "
-            "brought back. Let the script write all its results into one directory."
-        )
-    return outputs[-1] if outputs else None
+app.command(cls=RunCommand, context_settings=PASS_THROUGH_ARGS)(run)
 
 
 @app.command("stop")
@@ -344,7 +129,6 @@ def stop_job(
             "--force", help="Kill the processes of a job that was started with --on, without a checkpoint."
         ),
     ] = False,
-    runtime: RuntimeDir = None,
     yes: options.Yes = False,
 ) -> None:
     """Checkpoint and stop all members of a Team, or stop any job that was started with 'frogzmq run --on'.
@@ -361,7 +145,7 @@ def stop_job(
     from frogzmq.cli.jobs.manage import stop_named
 
     report_unknown_variables()
-    raise typer.Exit(stop_named(runtime, job, timeout, force=force, yes=yes))
+    raise typer.Exit(stop_named(job, timeout, force=force, yes=yes))
 
 
 app.command()(jobs)
@@ -385,7 +169,6 @@ def peek(  # noqa: PLR0913  one parameter per option
         ),
     ] = False,
     interval: Annotated[float, typer.Option(min=0.05, max=3600, help="Seconds between updates.")] = 0.5,
-    runtime: RuntimeDir = None,
     receipts: Annotated[
         bool, typer.Option("--receipts", help="Show the receipts of recent operations and compare them.")
     ] = False,
@@ -450,11 +233,11 @@ def peek(  # noqa: PLR0913  one parameter per option
     if not web and (host or bind or port is not None or public_metrics):
         raise ConfigError("--port, --host, --bind and --public-metrics require --web.")
     if receipts:
-        difference = show_receipts(directories or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
+        difference = show_receipts(directories or [locate_runtime_dir()[0]], as_json=as_json)
         raise typer.Exit(EXIT_CHECK_FAILED if difference else 0)
     if directories:
         raise ConfigError("Directory arguments require --receipts. To select a peer, use --runtime-dir DIR.")
-    directory = locate_runtime_dir(explicit=runtime)[0]
+    directory = locate_runtime_dir()[0]
     if show_token:
         print(metrics_token(directory))
     elif web:
@@ -478,7 +261,6 @@ def events(
         typer.Option(metavar="NAME", help="Show only the events of the machine with this name or peer id."),
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print each event as one line of JSON.")] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Print the event log: machines that joined, left or failed, slow links, and failed operations.
 
@@ -487,8 +269,7 @@ def events(
     """
     from frogzmq.cli.monitor.events import show_events
 
-    directory = locate_runtime_dir(explicit=runtime)[0]
-    show_events(directory, follow=follow, everywhere=everywhere, machine=machine, as_json=as_json)
+    show_events(follow=follow, everywhere=everywhere, machine=machine, as_json=as_json)
 
 
 @app.command()
@@ -525,7 +306,6 @@ def plan(
             "Their gradients compress far better.",
         ),
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Estimate the step time of DDP, bfloat16, quantization and DiLoCo on your network, and recommend one.
 
@@ -534,18 +314,18 @@ def plan(
     """
     from frogzmq.cli.plan import show_plan
 
-    show_plan(model, machines, step, locate_runtime_dir(explicit=runtime)[0], autocast=autocast)
+    show_plan(model, machines, step, autocast=autocast)
 
 
 @app.command()
-def keygen(runtime: RuntimeDir = None) -> None:
+def keygen() -> None:
     """Print this machine's public key, creating a key pair first if there is none.
 
     Pass the key to 'frogzmq allow' on another machine to pair the two without an invite token.
     """
     from frogzmq.cli.pairing import print_public_key
 
-    print_public_key(runtime)
+    print_public_key()
 
 
 @app.command()
@@ -572,7 +352,6 @@ def allow(
     everywhere: Annotated[
         bool, typer.Option("--everywhere", help="Undo 'frogzmq deny --everywhere' on all known machines.")
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Authorize another machine permanently, by its public key.
 
@@ -581,7 +360,7 @@ def allow(
     """
     from frogzmq.cli.pairing import allow as authorize
 
-    authorize(runtime, target, addresses or [], name, everywhere=everywhere)
+    authorize(target, addresses or [], name, everywhere=everywhere)
 
 
 @app.command()
@@ -591,7 +370,6 @@ def deny(
         bool,
         typer.Option("--everywhere", help="Revoke its key on all known machines, including offline ones."),
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Refuse connections from a machine, on this machine only or with --everywhere on all known machines.
 
@@ -600,11 +378,11 @@ def deny(
     """
     from frogzmq.cli.pairing import deny as refuse
 
-    refuse(runtime, target, everywhere=everywhere)
+    refuse(target, everywhere=everywhere)
 
 
 @app.command()
-def forget(target: OtherMachine, runtime: RuntimeDir = None) -> None:
+def forget(target: OtherMachine) -> None:
     """Remove a reinstalled or retired machine from the known hosts of all machines.
 
     Stop its peer first, unless it has an SSH tunnel, which this ends. Unlike a denied machine, it can join
@@ -612,7 +390,7 @@ def forget(target: OtherMachine, runtime: RuntimeDir = None) -> None:
     """
     from frogzmq.cli.pairing import forget as remove
 
-    remove(runtime, target)
+    remove(target)
 
 
 @app.command()
@@ -633,7 +411,6 @@ def invite(
             "invitation.",
         ),
     ] = None,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Print a single-use invite token that pairs another machine with this one.
 
@@ -651,7 +428,7 @@ def invite(
     elif output is not None:
         raise ConfigError("--output needs --reusable. To save a single-use token, redirect the output.")
     else:
-        pairing.invite(runtime, valid_for)
+        pairing.invite(valid_for)
 
 
 @app.command()
@@ -664,7 +441,6 @@ def join(
             "or - to read it from standard input.",
         ),
     ],
-    runtime: RuntimeDir = None,
 ) -> None:
     """Pair this machine permanently with the machine that created an invite token, and with its cluster.
 
@@ -672,7 +448,7 @@ def join(
     """
     from frogzmq.cli.pairing import join as join_cluster
 
-    join_cluster(runtime, token)
+    join_cluster(token)
 
 
 @app.command()
@@ -688,7 +464,6 @@ def doctor(
     device: Annotated[
         bool, typer.Option("--device", help="Check this machine's GPU or other accelerator.")
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Diagnose problems on this machine or on the connection to another one, and suggest fixes.
 
@@ -708,13 +483,12 @@ def doctor(
         raise typer.Exit(EXIT_CHECK_FAILED if report_device(other) else 0)
     from frogzmq.cli.doctor.checks import doctor as diagnose
 
-    raise typer.Exit(EXIT_CHECK_FAILED if diagnose(runtime, other) else 0)
+    raise typer.Exit(EXIT_CHECK_FAILED if diagnose(other) else 0)
 
 
 @app.command()
 def peers(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """List the known machines, with the state and address of the connection to each.
 
@@ -722,7 +496,7 @@ def peers(
     """
     from frogzmq.cli.pairing import show_peers
 
-    show_peers(runtime, as_json=as_json)
+    show_peers(as_json=as_json)
 
 
 @app.command(context_settings=DELEGATED_COMMAND)

@@ -17,6 +17,7 @@ from rich.text import Text
 
 from frogzmq.base.files import decode, expand_path, read_limited
 from frogzmq.cli.formatting import Columns, Row, describe_route, spell_out_routes, table
+from frogzmq.cli.options import read_duration
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.fabric.client.machines import NamedMachine, find_machine, machine_with_key, read_machines
@@ -47,33 +48,31 @@ INVITE_RETENTION_S = 7 * 86400.0
 MAX_PATH_CHARS = 4096  # a longer TOKEN argument cannot be a file path
 _KEY_CHARS = 40  # length of a key in Z85, ZeroMQ's text encoding for keys; in hex it is 64
 _KEY_LIKE = re.compile(r"[0-9a-fA-F]+|\S{40}")
-_DURATION = re.compile(r"\s*(\d{1,4})\s*(m|min|h|d)\s*", re.IGNORECASE)
-_SECONDS_PER_UNIT = {"m": 60, "min": 60, "h": 3600, "d": 86400}
 
 
-def locate_peer_files(runtime: Path | None) -> tuple[Path, KnownHosts]:
+def locate_peer_files() -> tuple[Path, KnownHosts]:
     """Return the runtime directory to use and its known-hosts file."""
-    directory = locate_runtime_dir(explicit=runtime)[0]
+    directory = locate_runtime_dir()[0]
     return directory, KnownHosts(state_dir(directory))
 
 
-def print_public_key(runtime: Path | None) -> None:
+def print_public_key() -> None:
     """Print this machine's public key to stdout, creating it if needed, and a hint to stderr."""
-    pair = keys.load_or_create(state_dir(locate_peer_files(runtime)[0]))
+    pair = keys.load_or_create(state_dir(locate_peer_files()[0]))
     peer_id = keys.peer_id_of(pair.public)
     print_note(f"This is peer {peer_id}. On the other machine, run: frogzmq allow KEY ADDRESS")
     print(keys.format_key(pair.public))
 
 
 # --------------------------------------------------------- allow, deny and forget
-def allow(runtime: Path | None, target: str, addresses: list[str], name: str, *, everywhere: bool) -> None:
+def allow(target: str, addresses: list[str], name: str, *, everywhere: bool) -> None:
     """Authorize the machine with the name or key ``target``. ``name`` is an optional local alias for it."""
     endpoints = [as_endpoint(address, DEFAULT_PORT) for address in addresses]
     if len(name) > limits.NAME_CHARS or not name.isprintable():
         raise ConfigError(f"--name: Use at most {limits.NAME_CHARS} printable characters.")
     hint = "To allow a new machine, pass its key: the 64 hex digits that `frogzmq keygen` prints there."
-    machine, query_error = _resolve_other_machine(runtime, target, "allow", hint)
-    with locate_peer_files(runtime)[1].edit() as contents:
+    machine, query_error = _resolve_other_machine(target, "allow", hint)
+    with locate_peer_files()[1].edit() as contents:
         row = _entry(contents, machine)
         if row.revoked and not everywhere:
             raise ConfigError(
@@ -90,10 +89,10 @@ def allow(runtime: Path | None, target: str, addresses: list[str], name: str, *,
         _explain_replication(query_error)
 
 
-def deny(runtime: Path | None, target: str, *, everywhere: bool) -> None:
+def deny(target: str, *, everywhere: bool) -> None:
     """Deny a machine locally, or revoke its key on all known machines if ``everywhere`` is set."""
-    machine, query_error = _resolve_other_machine(runtime, target, "deny")
-    with locate_peer_files(runtime)[1].edit() as contents:
+    machine, query_error = _resolve_other_machine(target, "deny")
+    with locate_peer_files()[1].edit() as contents:
         row = _entry(contents, machine)
         if everywhere:
             row.set_revoked(True)
@@ -106,13 +105,13 @@ def deny(runtime: Path | None, target: str, *, everywhere: bool) -> None:
         print(f"Denied {machine} on this machine only. Other machines still accept it.")
         print(f"To revoke its key on all known machines, run `frogzmq deny --everywhere {row.peer}`.")
     print("If it trains in a Team, it continues alone. Stop that job before you allow the machine again.")
-    withdraw_revoked(state_dir(locate_peer_files(runtime)[0]))
+    withdraw_revoked(state_dir(locate_peer_files()[0]))
 
 
-def forget(runtime: Path | None, target: str) -> None:
+def forget(target: str) -> None:
     """Remove a machine from the known hosts of all machines. It must be disconnected, denied or tunneled."""
-    machine, query_error = _resolve_other_machine(runtime, target, "forget")
-    directory, hosts = locate_peer_files(runtime)
+    machine, query_error = _resolve_other_machine(target, "forget")
+    directory, hosts = locate_peer_files()
     login = read_logins(state_dir(directory)).get(machine.key)
     tunnel = Tunnel(directory, login) if login and login.tunnel else None
     if machine.connected and not tunnel and not (machine.host and machine.host.blocked):
@@ -135,15 +134,13 @@ def forget(runtime: Path | None, target: str) -> None:
     _explain_replication(query_error)
 
 
-def _resolve_other_machine(
-    runtime: Path | None, target: str, command: str, hint: str = ""
-) -> tuple[NamedMachine, str]:
+def _resolve_other_machine(target: str, command: str, hint: str = "") -> tuple[NamedMachine, str]:
     """Resolve a name or key to a machine other than this one.
 
     Returns the machine, and the error from querying the local peer (empty if the query succeeded).
     ``command`` is the calling subcommand, and ``hint`` is appended to the error for an unknown machine.
     """
-    directory = locate_peer_files(runtime)[0]
+    directory = locate_peer_files()[0]
     machines, query_error = read_machines(directory)
     try:
         machine = find_machine(machines, target, hint)
@@ -217,9 +214,9 @@ def _listing(machine: NamedMachine) -> dict[str, Any]:
     }
 
 
-def show_peers(runtime: Path | None, *, as_json: bool) -> None:
+def show_peers(*, as_json: bool) -> None:
     """Print the known and the connected machines and their connection states, as a table or as JSON."""
-    machines, query_error = read_machines(locate_peer_files(runtime)[0])
+    machines, query_error = read_machines(locate_peer_files()[0])
     rows = [_listing(machine) for machine in machines if _is_listed(machine)]
     if as_json:
         print(json.dumps({"machines": rows, "note": query_error}, indent=2))
@@ -249,9 +246,9 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
         print_note(f"({query_error})")
 
 
-def report_other_protocols(runtime: Path | None) -> bool:
+def report_other_protocols() -> bool:
     """Name the machines that are left out because of their protocol version. Return whether there are any."""
-    machines = read_machines(locate_runtime_dir(explicit=runtime)[0])[0]
+    machines = read_machines(locate_runtime_dir()[0])[0]
     messages = [machine.mismatch for machine in machines if machine.mismatch]
     for message in messages:
         print_note(f"frogzmq: A machine is left out. {message}")
@@ -261,13 +258,7 @@ def report_other_protocols(runtime: Path | None) -> bool:
 # ---------------------------------------------------------------- invite and join
 def _expiry(valid_for: str) -> float:
     """Return the Unix time after a duration such as ``2h``."""
-    match = _DURATION.fullmatch(valid_for)
-    if match is None:
-        raise ConfigError(
-            f"Invalid --for value {valid_for!r}. Use a duration such as '30m', '2h' or '7d', with a whole "
-            "number up to 9999."
-        )
-    return time.time() + int(match[1]) * _SECONDS_PER_UNIT[match[2].lower()]
+    return time.time() + read_duration("--for", valid_for, "0s", "9999d")
 
 
 def invite_many(valid_for: str, output: Path | None) -> None:
@@ -288,17 +279,17 @@ def invite_many(valid_for: str, output: Path | None) -> None:
     )
 
 
-def invite(runtime: Path | None, valid_for: str) -> None:
+def invite(valid_for: str) -> None:
     """Record a single-use invite that expires after ``valid_for`` (such as ``2h``), and print its token."""
     expires_at = _expiry(valid_for)
-    me = ensure_persistent_peer(runtime_dir(explicit=runtime))
+    me = ensure_persistent_peer(runtime_dir())
     if not me.key:
         raise ConfigError(
             "Cannot create an invite token, because encryption is off on this machine's peer and pairing "
             "requires keys. Remove `encryption` from its settings."
         )
     token = keys.make_token(me.key, me.endpoints or [me.local_endpoint])  # for another local user
-    with locate_peer_files(runtime)[1].edit() as contents:
+    with locate_peer_files()[1].edit() as contents:
         retained = [row for row in contents.invites if row.until > time.time() - INVITE_RETENTION_S]
         contents.invites = [
             *retained[1 - MAX_INVITES :],  # the most recent invites, leaving space for the new one
@@ -314,7 +305,7 @@ def invite(runtime: Path | None, valid_for: str) -> None:
     print(keys.write_token(token))
 
 
-def join(runtime: Path | None, text: str) -> None:
+def join(text: str) -> None:
     """Redeem an invite token, authorize the inviting machine, and wait for the two peers to connect."""
     from frogzmq.fabric.daemon.discovery.join import join as redeem_token
 
@@ -325,11 +316,11 @@ def join(runtime: Path | None, text: str) -> None:
             "`frogzmq invite`. To enroll them instead, see `frogzmq invite --help`."
         )
     token = keys.read_token(text)
-    directory = runtime_dir(explicit=runtime)
+    directory = runtime_dir()
     me = ensure_persistent_peer(directory)
     if token.key == me.key:
         raise ConfigError("This token was created on this machine. Run `frogzmq join` on the other machine.")
-    inviter = locate_peer_files(runtime)[1].read().find(token.key)
+    inviter = locate_peer_files()[1].read().find(token.key)
     if inviter is not None and inviter.revoked:
         raise ConfigError(
             f"This token is from {inviter.name or 'a machine'} ({inviter.peer}), whose key is revoked on all "
@@ -337,7 +328,7 @@ def join(runtime: Path | None, text: str) -> None:
         )
     other = redeem_token(token, me)
     addresses = valid_endpoints([*token.endpoints, *other.endpoints])
-    with locate_peer_files(runtime)[1].edit() as contents:
+    with locate_peer_files()[1].edit() as contents:
         contents.allow(token.key, other.name, addresses, "joined with its token")
     print(f"Joined {other.name} ({other.peer}).")
     deadline = time.monotonic() + CONNECT_TIMEOUT_S

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from frogzmq.base.text import format_duration
 from frogzmq.cli.formatting import Columns, table
+from frogzmq.cli.options import read_duration
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.fabric.config import as_bytes, as_rate, as_seconds
+from frogzmq.fabric.config import as_rate, bytes_in, locate_runtime_dir
 from frogzmq.fabric.core.plan.build import may_compress
 from frogzmq.fabric.daemon.bandwidth.compression import is_slow_link
 from frogzmq.fleet.commands import console
@@ -36,7 +36,7 @@ _AUTOCAST_NOTE = (
     "Compression is assumed to be on, which needs an idle core on a gigabit link. With gradient\n"
     "accumulation, exact gradients are 25% to 45% larger."
 )
-_PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
+_PARAMETERS = re.compile(r"(\d+(?:\.\d+)?)\s*([kmbg])", re.IGNORECASE)
 
 
 class Link(NamedTuple):
@@ -135,11 +135,11 @@ def _equal_shards_cost(nbytes: int, links: Sequence[Link]) -> tuple[float, float
     return total_shards / len(links) / machine_count * nbytes * HEADER_OVERHEAD, seconds
 
 
-def show_plan(model: str, machines: str, step: str, directory: Path, *, autocast: bool) -> None:
+def show_plan(model: str, machines: str, step: str, *, autocast: bool) -> None:
     """Print the cost table and a recommendation. The string arguments are the raw command-line values."""
     nbytes = _parse_model_size(model)
     compute_s = _parse_step_time(step)
-    links = _parse_links(machines) if machines else _measured_links(directory)
+    links = _parse_links(machines) if machines else _measured_links()
     machine_count = sum(link.machines for link in links)
     if machine_count < 2:
         raise ConfigError(
@@ -198,10 +198,10 @@ def _parse_model_size(text: str) -> int:
     match = _PARAMETERS.fullmatch(text.strip())
     try:
         parameters = {"k": 1e3, "m": 1e6}.get(match[2].lower(), 1e9) * float(match[1]) if match else 0
-        nbytes = round(4 * parameters) if match else as_bytes(text)
+        nbytes = round(4 * parameters) if match else bytes_in(text)
     except (ValueError, OverflowError):
         nbytes = 0
-    if not isinstance(nbytes, int) or not 0 < nbytes < 1e18 or not text.strip()[-1].isalpha():
+    if not 0 < nbytes < 1e18 or not text.strip()[-1].isalpha():
         raise ConfigError(
             f"Invalid MODEL-SIZE {text!r}. Use a size such as 100MB, or a parameter count such as "
             "25M or 1.3B."
@@ -210,13 +210,7 @@ def _parse_model_size(text: str) -> int:
 
 
 def _parse_step_time(text: str) -> float:
-    try:
-        duration = as_seconds(text if text[-1:].isalpha() else f"{text}s")
-    except ValueError:
-        duration = 0.0
-    if not isinstance(duration, float) or not 1e-6 <= duration < 1e9:
-        raise ConfigError(f"Invalid --step value {text!r}. Use a positive duration such as 300ms or 2s.")
-    return duration
+    return read_duration("--step", f"{text}s" if text[-1:].isdigit() else text, "1us")
 
 
 def _parse_links(text: str) -> list[Link]:
@@ -236,7 +230,7 @@ def _parse_links(text: str) -> list[Link]:
             )
         up, _, down = bandwidth.partition(":")
         try:
-            rates = [float(str(as_rate(rate_text))) for rate_text in (up, down or up)]
+            rates = [as_rate(rate_text) for rate_text in (up, down or up)]
         except ValueError:
             rates = [0.0]
         if not all(1 <= rate < 1e15 for rate in rates):
@@ -287,7 +281,7 @@ def reported_links(machines: Sequence[dict[str, Any]]) -> list[Link]:
     return links
 
 
-def _measured_links(directory: Path) -> list[Link]:
+def _measured_links() -> list[Link]:
     """Return the bandwidth that the responding machines report. Links with a known uplink come first.
 
     An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
@@ -296,13 +290,14 @@ def _measured_links(directory: Path) -> list[Link]:
     from frogzmq.cli.pairing import report_other_protocols
     from frogzmq.fabric.client.peer_query import PeerQuery
 
+    directory = locate_runtime_dir()[0]
     alternative = "Alternatively, specify the bandwidth of each machine, as in --machines 20Mbit,50Mbit."
     try:
         with PeerQuery(directory):
             machines = read_state_once(directory).overview()["machines"]
     except PeerUnreachable as error:
         raise ConfigError(f"{error} {alternative}") from None
-    report_other_protocols(directory)
+    report_other_protocols()
     links = reported_links([machine for machine in machines if machine["answers"]])
     known = [link.up for link in links if link.up]
     unknown = ", ".join(link.name for link in links if not link.up)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import NamedTuple
 
+from frogzmq.cli.run_options import JobOptions
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.jobs import SCRIPT_NAME_CHARS, fit_name
 from frogzmq.fabric.client.script import digest_words
@@ -19,56 +19,46 @@ from frogzmq.integrations.programs.hooks import Hooks
 DIGEST_CHARS = 6
 
 
-class LocalRun(NamedTuple):
-    """The arguments and options, as the user typed them."""
+def run_locally(
+    script: str, arguments: list[str], job: JobOptions, hooks: Hooks | None, choice: RunChoice, *, scope: str
+) -> int:
+    """Run the job, and return the command's exit code.
 
-    script: str
-    arguments: list[str]
-    module: bool
-    job: str
-    nnodes: str | None
-    nproc: int
-    node_rank: int
-    timeout_s: float
-    choice: RunChoice = RunChoice.DEFAULT
-    scope: str = ""  #: Separates jobs of one script, as torchrun's master address does.
-
-
-def run_locally(run: LocalRun, hooks: Hooks | None, runtime: Path | None) -> int:
-    """Run the job, and return the command's exit code."""
-    if run.module:
-        command = [sys.executable, "-m", run.script, *run.arguments]
+    ``scope`` separates jobs of one script, as torchrun's master address does.
+    """
+    if job.module:
+        command = [sys.executable, "-m", script, *arguments]
     else:
-        scripts.require_python_script(Path(run.script), run.script)
-        command = [sys.executable, run.script, *run.arguments]
-    name, nnodes = fit_name(Path(run.script).name, SCRIPT_NAME_CHARS), "1"
-    words = [run.scope] if run.scope else []
+        scripts.require_python_script(Path(script), script)
+        command = [sys.executable, script, *arguments]
+    name, nnodes = fit_name(Path(script).name, SCRIPT_NAME_CHARS), "1"
+    words = [scope] if scope else []
     if hooks is not None and hooks.mode == "team":
         nnodes = f"1:{TEAM_MEMBERS}"
-        words += [*run.arguments, *hooks.batch_flags]
+        words += [*arguments, *hooks.batch_flags]
         if hooks.seed:
             words.append(f"--seed={hooks.seed}")
     if words:  # all experiments with a program would otherwise join one job
         name = f"{name}-{digest_words(words)[:DIGEST_CHARS]}"
-    if run.nnodes is not None:
-        nnodes = run.nnodes
+    if job.nnodes is not None:
+        nnodes = job.nnodes
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")
     is_elastic = ":" in nnodes
-    if is_elastic and run.node_rank >= 0:
+    if is_elastic and job.node_rank >= 0:
         raise ConfigError(
             f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
         )
     spec = launcher.LaunchSpec(
         command,
-        fit_name(run.job or name),
+        fit_name(job.name or name),
         min_nodes,
-        run.nproc,
-        run.node_rank,
-        run.timeout_s,
+        job.nproc_per_node or 1,
+        job.node_rank,
+        job.timeout,
         max_nodes if is_elastic else None,
         hooks=hooks.encode() if hooks else "",
-        choice=run.choice,
-        chosen_name=run.job,
+        choice=choice,
+        chosen_name=job.name,
     )
     hide_unusable_gpus()
-    return launcher.launch(spec, runtime)
+    return launcher.launch(spec)

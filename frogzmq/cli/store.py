@@ -15,7 +15,6 @@ from rich.table import Table
 from rich.text import Text
 
 from frogzmq.base.text import format_bytes
-from frogzmq.cli.options import RuntimeDir
 from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.cli.progress import ProgressBars
 from frogzmq.errors import ConfigError
@@ -28,7 +27,9 @@ from frogzmq.fabric.store.disk import Store, StoreEntry, match_prefix
 from frogzmq.fabric.store.importing import add_path
 from frogzmq.fleet.commands import EXIT_ERROR, console, new_app, print_note
 
-app = new_app("Share files, directories and models between machines, by the digest of their content.")
+app = new_app(
+    "Share files, directories and models between machines, by the digest of their content.", uses_peer=True
+)
 
 SHOWN_DIGEST_CHARS = 12
 NEW_PEER_WAIT_S = 3.0  # for a peer that `list --all` has started to learn what the other machines have
@@ -48,19 +49,18 @@ def add(
     label: Annotated[
         str, typer.Option(metavar="TEXT", help="A description that other machines see in 'list --all'.")
     ] = "",
-    runtime: RuntimeDir = None,
 ) -> None:
     """Share a file or directory, and print its digest.
 
     The files are not copied. Symbolic links are followed, and credentials in a directory are left out. This
     machine's peer is started if necessary and keeps running, so that every paired machine can fetch them.
     """
-    with Store.of_peer(runtime) as store, ProgressBars() as bars:
+    with Store.of_peer() as store, ProgressBars() as bars:
         progress = bars.reporter(f"Adding {path}")
         progress(0, 0)
         manifest = add_path(store, path, copy=copy, label=label, pin=pin, progress=progress, warn=bars.note)
-    was_running = _peer_is_running(runtime)
-    with StoreClient(runtime, persistent=True) as client:
+    was_running = _peer_is_running()
+    with StoreClient(persistent=True) as client:
         client.refresh()
     print(manifest.digest, flush=True)
     print_note(
@@ -84,7 +84,6 @@ def get(
     timeout: Annotated[
         float, typer.Option(min=1, max=86400, help="Seconds to wait while no data arrives.")
     ] = 60,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Fetch content from all machines that have it, and write it to DEST.
 
@@ -92,8 +91,8 @@ def get(
     or a checkpoint is written as a safetensors file.
     """
     match_prefix(digest, ())  # refuse a malformed digest before a peer is started
-    with StoreClient(runtime) as client, Store.of_peer(runtime) as store, ExitStack() as stack:
-        stack.callback(report_other_protocols, runtime)  # at the end, because a new peer knows of none yet
+    with StoreClient() as client, Store.of_peer() as store, ExitStack() as stack:
+        stack.callback(report_other_protocols)  # at the end, because a new peer knows of none yet
         bars = stack.enter_context(ProgressBars())
         digest = resolve_digest(client, store, digest, min(timeout, LOOKUP_TIMEOUT_S))
         progress = bars.reporter(f"Fetching {digest[:SHOWN_DIGEST_CHARS]}")
@@ -120,16 +119,15 @@ def list_content(
         bool, typer.Option("--all", help="List the complete content of all connected machines.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, with full digests.")] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """List the content in this machine's store.
 
     Content is incomplete if its transfer has not finished, or if a file that was shared in place has changed.
     """
     if everywhere:
-        _list_all(runtime, as_json)
+        _list_all(as_json)
         return
-    with Store.of_peer(runtime) as store:
+    with Store.of_peer() as store:
         for entry in store.entries():
             if entry.complete:
                 store.check(entry.digest)
@@ -149,13 +147,12 @@ def gc(
     everything: Annotated[
         bool, typer.Option("--all", help="Also remove complete content, unless it is pinned or in use.")
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Remove incomplete content and the leftovers of interrupted commands.
 
     Content that is pinned, in use or being transferred stays. Your own files are never deleted.
     """
-    with Store.of_peer(runtime) as store:
+    with Store.of_peer() as store:
         report = store.gc(everything=everything)
         removed = "1 entry" if len(report.removed) == 1 else f"{len(report.removed)} entries"
         freed, used = format_bytes(report.freed_bytes), format_bytes(store.used_bytes())
@@ -163,27 +160,27 @@ def gc(
 
 
 @app.command()
-def pin(digest: Digest, runtime: RuntimeDir = None) -> None:
+def pin(digest: Digest) -> None:
     """Protect content in this machine's store from eviction and from 'gc'."""
-    with Store.of_peer(runtime) as store:
+    with Store.of_peer() as store:
         digest = _local_digest(store, digest)
         store.pin(digest)
     print(f"Pinned {digest[:SHOWN_DIGEST_CHARS]}.")
 
 
 @app.command()
-def unpin(digest: Digest, runtime: RuntimeDir = None) -> None:
+def unpin(digest: Digest) -> None:
     """Allow content to be evicted again."""
-    with Store.of_peer(runtime) as store:
+    with Store.of_peer() as store:
         digest = _local_digest(store, digest)
         store.unpin(digest)
     print(f"Unpinned {digest[:SHOWN_DIGEST_CHARS]}.")
 
 
 @app.command()
-def remove(digest: Digest, runtime: RuntimeDir = None) -> None:
+def remove(digest: Digest) -> None:
     """Stop sharing content from this machine, even if it is pinned. Your own files are not deleted."""
-    with Store.of_peer(runtime) as store:
+    with Store.of_peer() as store:
         digest = _local_digest(store, digest)
         if not store.remove(digest):
             raise ConfigError(
@@ -200,8 +197,8 @@ def _local_digest(store: Store, text: str) -> str:
     return digest
 
 
-def _peer_is_running(runtime: Path | None) -> bool:
-    return is_listening(locate_runtime_dir(explicit=runtime)[0])
+def _peer_is_running() -> bool:
+    return is_listening(locate_runtime_dir()[0])
 
 
 def _local_row(entry: StoreEntry) -> tuple[str, ...]:
@@ -215,14 +212,14 @@ def _local_row(entry: StoreEntry) -> tuple[str, ...]:
     )
 
 
-def _list_all(runtime: Path | None, as_json: bool) -> None:
-    was_running = _peer_is_running(runtime)
-    with StoreClient(runtime) as client:
+def _list_all(as_json: bool) -> None:
+    was_running = _peer_is_running()
+    with StoreClient() as client:
         client.refresh()
         if not was_running:
             time.sleep(NEW_PEER_WAIT_S)
         content = _group_by_digest(client.catalog())
-        is_partial = report_other_protocols(runtime)
+        is_partial = report_other_protocols()
     if as_json:
         print(json.dumps(content, indent=2))
     elif not content:

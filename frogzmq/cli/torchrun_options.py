@@ -68,7 +68,7 @@ def apply(foreign: dict[str, str], params: dict[str, Any]) -> str:
         if params["on"] and kind not in ("gpu", "xpu", "auto"):
             raise ConfigError(f"--nproc-per-node {kind}: With --on, give a number, or gpu, xpu or auto.")
         params["nproc_per_node"] = None if params["on"] else count_processes(kind, environment())
-    params["job"] = params["job"] or foreign.get("--rdzv-id", "")
+    params["name"] = params["name"] or foreign.get("--rdzv-id", "")
     least, _, most = (params["nnodes"] or "").partition(":")
     if foreign and most and least == most:  # to torchrun, that is a fixed size and not a Team
         params["nnodes"] = least

@@ -11,7 +11,6 @@ import typer
 
 from frogzmq.base.files import disk_of
 from frogzmq.base.text import format_bytes
-from frogzmq.cli.options import RuntimeDir
 from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch
 from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.client.machines import NamedMachine, find_allowable, find_machine, read_machines
@@ -20,7 +19,7 @@ from frogzmq.fabric.keys.keys import load_or_create, peer_id_of
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.wire.launch import CleanRequest, Done, JobState, WorkerStatus
 from frogzmq.fabric.wire.reports import printable
-from frogzmq.fleet.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands
+from frogzmq.fleet.commands import CONTEXT_SETTINGS, EXIT_CHECK_FAILED, Commands, RuntimeDir
 from frogzmq.fleet.remote.channel import WorkerChannel, read_status
 from frogzmq.fleet.remote.hours import ANY_TIME, parse_hours
 from frogzmq.fleet.remote.names import quote_job
@@ -66,21 +65,20 @@ def worker(
         typer.Option("--allow", metavar="NAME", help="Let this machine run jobs here. Can be repeated."),
     ] = None,
     hours: Annotated[str | None, typer.Option(metavar="RANGE", help=f"The {_HOURS_HELP}.")] = None,
-    runtime: RuntimeDir = None,
+    runtime_dir: RuntimeDir = None,
 ) -> None:
     """Run the jobs that allowed machines start with 'frogzmq run --on'.
 
     A job runs with all rights of this user, so allow only machines whose users you trust. The allowed
     machines and the hours are remembered. Without a command, the worker runs in the foreground until Ctrl-C.
     """
-    ctx.obj = runtime
     if ctx.invoked_subcommand is not None:
         if allowed or hours is not None:
             raise ConfigError(f"--allow and --hours cannot be combined with `{ctx.invoked_subcommand}`.")
         return
     from frogzmq.fleet.remote.worker.main import WorkerProcess
 
-    directory = _directory(ctx, runtime)
+    directory = locate_runtime_dir()[0]
     with exclusive(state_dir(directory)):
         settings = configure(directory, allowed or [], hours)
         if settings.allowed:
@@ -93,12 +91,12 @@ def worker(
 
 
 @app.command()
-def allow(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> None:
+def allow(name: MachineName) -> None:
     """Let a machine start, list and stop jobs here, and read their logs.
 
     The permission belongs to the machine's key, not to its name.
     """
-    directory = _directory(ctx, runtime)
+    directory = locate_runtime_dir()[0]
     machine = find_allowable(directory, name)
     if machine.is_local:
         print("This machine is always allowed.")
@@ -109,9 +107,9 @@ def allow(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> 
 
 
 @app.command()
-def deny(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> None:
+def deny(name: MachineName) -> None:
     """Withdraw a machine's permission, and stop its jobs. It stays paired."""
-    directory = _directory(ctx, runtime)
+    directory = locate_runtime_dir()[0]
     machines = read_machines(directory)[0]
     with SettingsFile(state_dir(directory)).edit() as settings:
         pinned = [NamedMachine(peer_id_of(key), label, key) for key, label in settings.allowed.items()]
@@ -130,34 +128,32 @@ def deny(ctx: typer.Context, name: MachineName, runtime: RuntimeDir = None) -> N
 
 @app.command("hours")
 def set_hours(
-    ctx: typer.Context,
     hours: Annotated[str, typer.Argument(metavar="RANGE", help=f"The {_HOURS_HELP}.")],
-    runtime: RuntimeDir = None,
 ) -> None:
     """Set the times of day at which jobs may run. At other times, the worker is paused."""
-    settings = configure(_directory(ctx, runtime), [], hours)
+    settings = configure(locate_runtime_dir()[0], [], hours)
     print(f"The worker's hours are {settings.hours}." if settings.hours else "Jobs may run at any time.")
 
 
 @app.command()
-def pause(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+def pause() -> None:
     """Free this machine until 'frogzmq worker resume'.
 
     The processes of an elastic job leave their team and exit within 10 seconds, and the other machines
     continue. A job with a fixed number of machines fails.
     """
-    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
+    with SettingsFile(state_dir(locate_runtime_dir()[0])).edit() as settings:
         settings.paused = True
     print("The worker is paused until `frogzmq worker resume`. A running job exits within seconds.")
 
 
 @app.command()
-def drain(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+def drain() -> None:
     """Finish the running jobs, and take no new ones.
 
     The worker still serves its queue, logs and results. This lasts until 'frogzmq worker resume'.
     """
-    state = state_dir(_directory(ctx, runtime))
+    state = state_dir(locate_runtime_dir()[0])
     if has_worker_with_other_protocol(state):  # it may be unable to read the setting
         raise ConfigError(OTHER_PROTOCOL_TEXT)
     with SettingsFile(state).edit() as settings:
@@ -166,23 +162,23 @@ def drain(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
 
 
 @app.command()
-def resume(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+def resume() -> None:
     """End a pause or a drain. A paused job starts again and rejoins its team."""
-    with SettingsFile(state_dir(_directory(ctx, runtime))).edit() as settings:
+    with SettingsFile(state_dir(locate_runtime_dir()[0])).edit() as settings:
         settings.paused = False
         settings.draining = False
     print(settings.unavailable(datetime.now()) or "The worker is resumed.")
-    if is_upgrading(worker_dir(state_dir(_directory(ctx, runtime)))):
+    if is_upgrading(worker_dir(state_dir(locate_runtime_dir()[0]))):
         print("It takes no new jobs until the upgrade that is in progress has ended.")
 
 
 @app.command()
-def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
+def status() -> None:
     """Show whether the worker is running, what it allows, its disk use, and its recent jobs.
 
     The exit code is 1 if it is not running.
     """
-    directory = _directory(ctx, runtime)
+    directory = locate_runtime_dir()[0]
     state = state_dir(directory)
     settings = Policy(state, "").settings
     try:
@@ -218,7 +214,6 @@ def status(ctx: typer.Context, runtime: RuntimeDir = None) -> None:
 
 @app.command()
 def clean(
-    ctx: typer.Context,
     jobs: Annotated[
         list[str] | None,
         typer.Argument(
@@ -230,7 +225,6 @@ def clean(
     unfetched: Annotated[
         bool, typer.Option("--unfetched", help="Also delete the unfetched files of all jobs.")
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Free disk space: delete the files and logs of jobs that have ended, and all caches.
 
@@ -239,7 +233,7 @@ def clean(
     """
     from frogzmq.fleet.remote.worker.storage import clean_while_stopped, find_ended_jobs
 
-    directory = _directory(ctx, runtime)
+    directory = locate_runtime_dir()[0]
     state = state_dir(directory)
     discard = find_ended_jobs(worker_dir(state), None if unfetched else jobs or [])
     before = _measure(directory).total
@@ -305,10 +299,6 @@ def query_status(directory: Path) -> WorkerStatus | None:
         with RemoteCalls(directory) as calls, suppress(ServiceUnavailable):
             return read_status(WorkerChannel(calls, keys), keys.public, STATUS_TIMEOUT_S)
     return None
-
-
-def _directory(ctx: typer.Context, runtime: Path | None) -> Path:
-    return locate_runtime_dir(explicit=runtime or ctx.obj)[0]
 
 
 def _print(text: str) -> None:

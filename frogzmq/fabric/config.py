@@ -189,6 +189,7 @@ VARIABLES: dict[str, tuple[str, str]] = {
     ),
 }
 """``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
+RUNTIME_DIR_VARIABLE = "FROGZMQ_RUNTIME_DIR"
 WORKER_JOB_VARIABLE = "FROGZMQ_WORKER_JOB"
 JOB_WORK_DIRECTORY = "work"  # in a project's home, and in the directory that WORKER_JOB_VARIABLE names
 JOB_HOME_FILE = "home"  # in the latter, with the name of the home while the job has one

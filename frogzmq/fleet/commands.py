@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperGroup
 
 import frogzmq
-from frogzmq.base.files import translate_disk_full_errors
+from frogzmq.base.files import expand_path, translate_disk_full_errors
 from frogzmq.base.platform import check_selection, terminal
 from frogzmq.base.text import printable_lines
 from frogzmq.errors import FrogError
-from frogzmq.fabric.config import unknown_variables
+from frogzmq.fabric.config import RUNTIME_DIR_VARIABLE, mutable_environment, unknown_variables
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -76,11 +76,11 @@ class Commands(TyperGroup):
             return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """Look up a subcommand and add the top-level ``--version`` option to it."""
+        """Look up a subcommand, and add the group's options that no function receives, such as --version."""
         command = super().get_command(ctx, cmd_name)
         if command is not None:
-            version = [param for param in self.params if param.name == "version"]
-            command.params += [param for param in version if param not in command.params]
+            shared = [param for param in self.params if not param.expose_value]
+            command.params += [param for param in shared if param not in command.params]
         return command
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
@@ -97,23 +97,14 @@ class Commands(TyperGroup):
                     formatter.write_dl(rows)
 
 
-class SectionedCommand(TyperCommand):
-    """A command whose help lists the options under the titles in ``sections``."""
+def new_app(
+    help_text: str, sections: Mapping[str, Sequence[str]] | None = None, *, uses_peer: bool = False
+) -> typer.Typer:
+    """Create a command group.
 
-    sections: ClassVar[Mapping[str, Sequence[str]]] = {}
-
-    def format_options(self, ctx: Any, formatter: Any) -> None:
-        rows = {param.opts[-1]: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
-        arguments = [name for name in rows if not name.startswith("-")]
-        for title, names in {"Arguments": arguments, **self.sections}.items():
-            with formatter.section(title):
-                formatter.write_dl([rows.pop(name) for name in names])
-        with formatter.section("Other options"):
-            formatter.write_dl(list(rows.values()))
-
-
-def new_app(help_text: str, sections: Mapping[str, Sequence[str]] | None = None) -> typer.Typer:
-    """Create a command group. ``sections`` has the subcommands to list under each title in its help."""
+    ``sections`` has the subcommands to list under each title in its help. With ``uses_peer``, all of them
+    accept ``--runtime-dir``.
+    """
     app = typer.Typer(
         cls=type("Commands", (Commands,), {"sections": sections or {}}),
         no_args_is_help=True,
@@ -122,7 +113,7 @@ def new_app(help_text: str, sections: Mapping[str, Sequence[str]] | None = None)
         rich_markup_mode=None,
         context_settings=CONTEXT_SETTINGS,
     )
-    app.callback(help=help_text)(_common_options)
+    app.callback(help=help_text)(_peer_options if uses_peer else _common_options)
     return app
 
 
@@ -139,17 +130,47 @@ def _version_callback(requested: bool) -> None:
         raise typer.Exit
 
 
-_VERSION_OPTION = typer.Option(
-    "--version",
-    callback=_version_callback,
-    is_eager=True,
-    expose_value=False,
-    help="Print the version and exit.",
-)
+def _select_runtime_dir(ctx: typer.Context, directory: str | None) -> None:
+    """Set the variable that ``locate_runtime_dir`` reads and child processes inherit, for this command."""
+    if directory is None:
+        return
+    env, command = mutable_environment(), ctx.find_root()
+    if (previous := env.get(RUNTIME_DIR_VARIABLE)) is None:
+        command.call_on_close(lambda: env.pop(RUNTIME_DIR_VARIABLE, None))
+    else:
+        command.call_on_close(lambda: env.update({RUNTIME_DIR_VARIABLE: previous}))
+    env[RUNTIME_DIR_VARIABLE] = str(expand_path(directory, env, "--runtime-dir").absolute())
 
 
-def _common_options(version: Annotated[bool, _VERSION_OPTION] = False) -> None:
+Version = Annotated[
+    bool,
+    typer.Option(
+        "--version",
+        callback=_version_callback,
+        is_eager=True,
+        expose_value=False,
+        help="Print the version and exit.",
+    ),
+]
+RuntimeDir = Annotated[
+    str | None,
+    typer.Option(
+        "--runtime-dir",
+        metavar="DIR",
+        callback=_select_runtime_dir,
+        expose_value=False,
+        help="Runtime directory of the peer to use, as with FROGZMQ_RUNTIME_DIR. Default: that variable, "
+        "else the directory of this user's default peer.",
+    ),
+]
+
+
+def _common_options(version: Version = False) -> None:
     """Declare the options that all commands accept."""
+
+
+def _peer_options(runtime_dir: RuntimeDir = None, version: Version = False) -> None:
+    """Declare the options of all commands that use this machine's peer."""
 
 
 def console() -> Console:

@@ -79,7 +79,7 @@ def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch, tmp_pa
     specs = []
 
     class Launcher:
-        def __init__(self, spec: launcher.LaunchSpec, trainings: object, runtime: object) -> None:
+        def __init__(self, spec: launcher.LaunchSpec, trainings: object) -> None:
             specs.append(spec)
 
         def run(self) -> launcher.Ending:

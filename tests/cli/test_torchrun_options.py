@@ -23,7 +23,7 @@ SCRIPT = ["train.py", "--nproc_per_node", "gpu", "--standalone", "-t", "--", "--
 def run(monkeypatch):
     """Return a function that returns what a command line would launch."""
     launches = []
-    monkeypatch.setattr(launcher, "launch", lambda spec, _: launches.append(spec) or 0)
+    monkeypatch.setattr(launcher, "launch", lambda spec: launches.append(spec) or 0)
     monkeypatch.setattr(remote, "launch", lambda _, options: launches.append(options) or 0)
 
     def run(options):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from rich.table import Table
 from rich.text import Text
@@ -58,16 +57,16 @@ Run = list[Listing]
 class CheckpointCatalog:
     """The checkpoints of all reachable machines. Creating it waits for gossip if the peer is new."""
 
-    def __init__(self, client: StoreClient, runtime: Path | None) -> None:
+    def __init__(self, client: StoreClient) -> None:
         self._client = client
-        with Store.of_peer(runtime) as store:
+        with Store.of_peer() as store:
             forget_deleted(store)
         client.refresh()
         # Wait even if a checkpoint is known already, because the other machines may have a newer one.
-        if wait_s := read_snapshot(locate_runtime_dir(explicit=runtime)[0]).discovery_left_s:
+        if wait_s := read_snapshot(locate_runtime_dir()[0]).discovery_left_s:
             print_note("This machine's peer has just started. Waiting for the other machines.")
             time.sleep(wait_s)
-        self.is_partial = report_other_protocols(runtime)
+        self.is_partial = report_other_protocols()
 
     def runs(self) -> list[Run]:
         """Return all runs, beginning with the one that saved a checkpoint last."""
@@ -107,9 +106,9 @@ class CheckpointCatalog:
         return matching
 
 
-def show_checkpoints(runtime: Path | None) -> None:
-    with StoreClient(runtime) as client:
-        catalog = CheckpointCatalog(client, runtime)
+def show_checkpoints() -> None:
+    with StoreClient() as client:
+        catalog = CheckpointCatalog(client)
         runs = catalog.runs()
     if runs:
         table = Table("JOB", "RUN", "STEP", "SAVED", "SIZE", "MACHINES", box=None, pad_edge=False)

@@ -7,10 +7,9 @@ from typing import Annotated
 
 import typer
 
-from frogzmq.cli.options import RuntimeDir
 from frogzmq.fleet.commands import new_app
 
-app = new_app("List the checkpoints of all machines, or export a model's weights from one.")
+app = new_app("List the checkpoints of all machines, or export a model's weights from one.", uses_peer=True)
 
 
 @app.command()
@@ -34,7 +33,6 @@ def export(
     last: Annotated[
         bool, typer.Option("--last", help="Write the last weights even if the run has kept the best ones.")
     ] = False,
-    runtime: RuntimeDir = None,
 ) -> None:
     """Write the model weights in the newest checkpoint of a Team as a safetensors file.
 
@@ -47,12 +45,12 @@ def export(
     """
     from frogzmq.cli.checkpoint.export import export_weights
 
-    export_weights(job, file, run, runtime, last=last)
+    export_weights(job, file, run, last=last)
 
 
 @app.command("list")
-def list_runs(runtime: RuntimeDir = None) -> None:
+def list_runs() -> None:
     """List the newest checkpoint of each training run on the reachable machines, newest first."""
     from frogzmq.cli.checkpoint.catalog import show_checkpoints
 
-    show_checkpoints(runtime)
+    show_checkpoints()

@@ -125,14 +125,14 @@ def _check_destination(path: Path) -> None:
             raise ConfigError(f"{path} exists and is not a safetensors file. {remedy}")
 
 
-def export_weights(name: str, path: Path, run_id: str, runtime: Path | None, *, last: bool) -> None:
+def export_weights(name: str, path: Path, run_id: str, *, last: bool) -> None:
     """Export the newest intact checkpoint of the job or the checkpoint directory ``name``."""
     path = expand_path(path, environment(), "FILE")
     _check_destination(path)
     directory = _checkpoint_directory(name)
     if directory is None:
-        with StoreClient(runtime) as client, Store.of_peer(runtime) as store:
-            _export_job(client, store, CheckpointCatalog(client, runtime), name, run_id, path, last)
+        with StoreClient() as client, Store.of_peer() as store:
+            _export_job(client, store, CheckpointCatalog(client), name, run_id, path, last)
     elif run_id:
         raise ConfigError(f"--run selects a run of a job, but {name} is a checkpoint directory.")
     else:

@@ -55,12 +55,12 @@ QUERY_TIMEOUT_S = 15.0  # for each query to the local peer while testing a conne
 RECENT_FAILURE_S = 86400.0  # an older failure is not reported once a peer is running again
 
 
-def doctor(runtime: Path | None, other: str) -> bool:
+def doctor(other: str) -> bool:
     """Print each finding as soon as it is known, and return whether any was bad.
 
     ``other`` names the machine to test the connection to. If it is empty, this machine is checked.
     """
-    findings = check_connection(runtime, other) if other else check_local_machine(runtime)
+    findings = check_connection(other) if other else check_local_machine()
     bad = False
     for finding in findings:
         bad |= finding.state == "bad"
@@ -69,7 +69,7 @@ def doctor(runtime: Path | None, other: str) -> bool:
 
 
 # ---------------------------------------------------------------------- this machine
-def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
+def check_local_machine() -> Iterator[Finding]:
     """Check this machine's software, limits, keys and disks, and its peer if one is running."""
     yield _check_software()
     yield system_checks.describe_system()
@@ -77,9 +77,9 @@ def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     for text in unknown_variables():
         yield Finding("note", text)
     yield system_checks.check_open_file_limit()
-    yield from _check_permissions(runtime)
-    yield from _check_disks(runtime)
-    directory = locate_peer_files(runtime)[0]
+    yield from _check_permissions()
+    yield from _check_disks()
+    directory = locate_peer_files()[0]
     yield system_checks.check_shared_memory(directory)
     yield from _check_duplicate_keys(directory)
     if has_worker_with_other_protocol(state_dir(directory)):
@@ -141,11 +141,11 @@ def _check_configured_ports() -> Iterator[Finding]:
     yield from system_checks.check_inbound_connections(ports)
 
 
-def _check_permissions(runtime: Path | None) -> Iterator[Finding]:
+def _check_permissions() -> Iterator[Finding]:
     """Check that the runtime directory, the key and the known hosts are readable and private to this user."""
     try:
-        runtime_dir(explicit=runtime)
-        hosts = locate_peer_files(runtime)[1]
+        runtime_dir()
+        hosts = locate_peer_files()[1]
         path, known_count = hosts.path, len(hosts.read().machines)
         if (path.parent.parent / KEY_FILE).exists():
             load(path.parent.parent / KEY_FILE)
@@ -201,9 +201,9 @@ def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | N
     yield Finding("note", f"No peer is running in {directory}.", fix)
 
 
-def _check_disks(runtime: Path | None) -> Iterator[Finding]:
+def _check_disks() -> Iterator[Finding]:
     """Check the disks with the runtime directory (socket, log, lock) and with the key and known hosts."""
-    directory, hosts = locate_peer_files(runtime)
+    directory, hosts = locate_peer_files()
     for disk in {disk.mount: disk for disk in map(space.measure, (directory, hosts.path))}.values():
         free_text = f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
         if disk.full:
@@ -357,13 +357,13 @@ def suggest_fix(text: str) -> str:
 
 
 # ------------------------------------------------------------------------ two machines
-def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
+def check_connection(other: str) -> Iterator[Finding]:
     """Test the connection to the machine named ``other``: versions, routes, large messages and bandwidth."""
-    with PeerQuery(locate_peer_files(runtime)[0], QUERY_TIMEOUT_S) as peer:
+    with PeerQuery(locate_peer_files()[0], QUERY_TIMEOUT_S) as peer:
         snapshot = PeerSnapshot.parse(peer.snapshot())
         machine = find_machine(list_machines(peer.directory, snapshot), other)
         if machine.is_local:
-            yield from check_local_machine(runtime)
+            yield from check_local_machine()
             return
         if machine.status.state == "alive":  # it is in the cluster, but this peer has no link to it
             read_state_once(peer.directory)  # requesting the machines' status reports opens one

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from frogzmq.cli.options import RuntimeDir, Yes
+from frogzmq.cli.options import Yes
 from frogzmq.errors import ConfigError
 
 
@@ -20,7 +20,6 @@ def jobs(
         str, typer.Argument(metavar="JOB", help="List only this job, or compare the lines of this sweep.")
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-    runtime: RuntimeDir = None,
     everything: Annotated[
         bool, typer.Option("--all", help="Also list older jobs, and all lines of long sweeps.")
     ] = False,
@@ -53,7 +52,7 @@ def jobs(
         raise ConfigError("--descending needs a metric, as in --sort accuracy --descending.")
     if csv and as_json:
         raise ConfigError("Use either --csv or --json.")
-    show_jobs(runtime, job, as_json=as_json, everything=everything, sort=sort, descending=descending, csv=csv)
+    show_jobs(job, as_json=as_json, everything=everything, sort=sort, descending=descending, csv=csv)
 
 
 def logs(
@@ -79,7 +78,6 @@ def logs(
             "the job, the path of 'frogzmq run --output'. For a sweep, {n} stands for each line's number.",
         ),
     ] = None,
-    runtime: RuntimeDir = None,
     *,
     other_files: Annotated[
         Path | None,
@@ -113,4 +111,4 @@ def logs(
     from frogzmq.fleet.remote.launcher.session.logs import Selection
 
     destinations, selection = Destinations(output, other_files), Selection(machine, tail)
-    raise typer.Exit(show_logs(runtime, job, destinations, selection, follow=follow, yes=yes))
+    raise typer.Exit(show_logs(job, destinations, selection, follow=follow, yes=yes))

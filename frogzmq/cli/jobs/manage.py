@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from pathlib import Path
 
 from frogzmq.cli.jobs.display import JobDisplay
 from frogzmq.errors import ConfigError
@@ -19,7 +18,6 @@ from frogzmq.fleet.remote.launcher.session.stop import stop
 
 
 def show_logs(
-    runtime: Path | None,
     name: str,
     destinations: Destinations,
     selection: Selection,
@@ -28,18 +26,18 @@ def show_logs(
     yes: bool,
 ) -> int:
     """Print the output of a job or a sweep, and return the command's exit code."""
-    with JobDisplay("logs") as display, open_cluster(runtime, needed="all") as cluster:
+    with JobDisplay("logs") as display, open_cluster(needed="all") as cluster:
         job, answers = look_up(cluster, name)
         destinations = check_destinations(job, destinations, follow)
         _confirm_owner(job, cluster.calls.me.peer, "Fetch its files" if any(destinations) else "", yes=yes)
         return attach(cluster, job, answers, destinations, display, until_end=follow, selection=selection)
 
 
-def stop_named(runtime: Path | None, name: str, timeout_s: float, *, force: bool, yes: bool) -> int:
+def stop_named(name: str, timeout_s: float, *, force: bool, yes: bool) -> int:
     """Stop a job, a sweep or a team, and return the command's exit code."""
     confirm = partial(_confirm_owner, action="Kill it" if force else "Stop it", yes=yes)
     with JobDisplay("stop") as display:
-        return stop(runtime, name, display, confirm, force=force, timeout_s=timeout_s)
+        return stop(name, display, confirm, force=force, timeout_s=timeout_s)
 
 
 def _confirm_owner(job: Job | Sweep, me: str, action: str, *, yes: bool) -> None:

@@ -40,7 +40,6 @@ from frogzmq.fleet.remote.launcher.recording import Recorder
 
 
 def show_jobs(
-    runtime: Path | None,
     name: str,
     *,
     as_json: bool,
@@ -49,7 +48,7 @@ def show_jobs(
     descending: bool,
     csv: Path | None,
 ) -> None:
-    with open_cluster(runtime, needed="all") as cluster, closing(FabricFeed(cluster.calls.directory)) as feed:
+    with open_cluster(needed="all") as cluster, closing(FabricFeed(cluster.calls.directory)) as feed:
         survey = Survey(cluster, cluster.machines)
         history, launches = cluster.history, cluster.history.launches()
         survey.of_connected()

@@ -16,7 +16,7 @@ from frogzmq.cli.pairing import report_other_protocols
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.machines import NamedMachine, find_machine, list_machines
 from frogzmq.fabric.client.peer_query import PeerQuery, read_snapshot
-from frogzmq.fabric.config import state_dir
+from frogzmq.fabric.config import locate_runtime_dir, state_dir
 from frogzmq.fabric.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.fabric.wire.reports import LogEntry, printable
 from frogzmq.fleet.commands import EXIT_ERROR, console, print_note
@@ -24,15 +24,15 @@ from frogzmq.fleet.commands import EXIT_ERROR, console, print_note
 POLL_INTERVAL_S = 0.3
 
 
-def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str, as_json: bool) -> None:
+def show_events(*, follow: bool, everywhere: bool, machine: str, as_json: bool) -> None:
     """Print events in time order. With ``follow``, keep printing new ones until interrupted."""
-    out = console()
+    directory, out = locate_runtime_dir()[0], console()
     shown = set[LogEntry]()
     if everywhere or machine:
         batches = _poll_cluster(directory, machine)
     else:
         batches = _poll_log_file(state_dir(directory), follow)
-    is_partial = everywhere and not machine and report_other_protocols(directory)
+    is_partial = everywhere and not machine and report_other_protocols()
     with closing(batches):
         for entries in batches:
             for entry in sorted(entries - shown, key=lambda entry: entry.at):

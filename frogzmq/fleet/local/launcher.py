@@ -122,12 +122,12 @@ class LaunchSpec:
         return self.for_worker and (self.max_nodes or self.nnodes) > 1
 
 
-def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
+def launch(spec: LaunchSpec) -> int:
     """Run this machine's part of the job, and return the exit code."""
     command = resolve_command(spec.command)
     spec = replace(spec, hooks=_complete_hooks(spec))
     info = describe_launch(spec)
-    record = None if spec.for_worker else _open_record(spec, runtime)
+    record = None if spec.for_worker else _open_record(spec)
     if record is not None:
         info = info.model_copy(update={"record": os.fspath(record.directory)})
     if info.seed is not None:
@@ -144,7 +144,7 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
             )
         trainings = Trainings(info, Path(journals))
         try:
-            ending = _run(replace(spec, command=command), trainings, runtime)
+            ending = _run(replace(spec, command=command), trainings)
         except FrogError as error:
             _record_ending(record, Ending(EXIT_ERROR, str(error)))
             raise
@@ -155,9 +155,9 @@ def launch(spec: LaunchSpec, runtime: Path | None = None) -> int:
         return exit_code
 
 
-def _open_record(spec: LaunchSpec, runtime: Path | None) -> OpenRecord:
+def _open_record(spec: LaunchSpec) -> OpenRecord:
     name = spec.chosen_name or Path(spec.typed_command[0]).name
-    return OpenRecord(runtime, name, qualify_job_name(spec.job), spec.typed_command)
+    return OpenRecord(None, name, qualify_job_name(spec.job), spec.typed_command)
 
 
 def _record_ending(record: OpenRecord | None, ending: Ending) -> None:
@@ -171,14 +171,13 @@ def _record_ending(record: OpenRecord | None, ending: Ending) -> None:
         record.end(JobState.FAILED, ending.detail or exit_text(ending.exit_code), ending.error)
 
 
-def _run(spec: LaunchSpec, trainings: Trainings, runtime: Path | None) -> Ending:
+def _run(spec: LaunchSpec, trainings: Trainings) -> Ending:
     if spec.max_nodes is None:
-        return Launcher(spec, trainings, runtime).run()
-    env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
+        return Launcher(spec, trainings).run()
+    env = _rank_environment(spec) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
     return MemberLauncher(
         spec.command,
         env,
-        runtime,
         trainings,
         job=spec.job,
         nproc=spec.nproc,
@@ -220,7 +219,7 @@ def _complete_hooks(spec: LaunchSpec) -> str:
     return hooks._replace(checkpoint=checkpoint, command=command).encode()
 
 
-def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
+def _rank_environment(spec: LaunchSpec) -> dict[str, str]:
     env = {"PYTHONUNBUFFERED": "1", **terminal.UTF8_ENVIRONMENT, **environment()}
     if "OMP_NUM_THREADS" not in env:
         threads = str(max(1, usable_cpu_count() // spec.nproc))
@@ -235,8 +234,6 @@ def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
         hash_seed = hooks.seed or 0
     if not env.get("PYTHONHASHSEED"):  # it determines the order of a set of strings
         env["PYTHONHASHSEED"] = str(hash_seed)
-    if runtime is not None:
-        env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())
     return env
 
 
@@ -251,11 +248,10 @@ class Launcher:
     fails on any machine, and finally prints the outcome of every rank in the job.
     """
 
-    def __init__(self, spec: LaunchSpec, trainings: Trainings, runtime: Path | None = None) -> None:
+    def __init__(self, spec: LaunchSpec, trainings: Trainings) -> None:
         self.spec = spec
         self._trainings = trainings
-        self.runtime = runtime
-        self.client = Client(runtime)
+        self.client = Client()
         self.client.jobs.on_note = print_status
         self._departed: dict[int, ParticipantGone] = {}  # launchers that have left, by their node rank
         self.client.jobs.on_participant_left = lambda notice: self._departed.update(
@@ -370,9 +366,9 @@ class Launcher:
             "TORCHELASTIC_USE_AGENT_STORE": False,
             "FROGZMQ_STORE": store_variable(formed.round, machines, address, port),
         }
-        env = _rank_environment(self.spec, self.runtime)
+        env = _rank_environment(self.spec)
         env |= {name: str(value) for name, value in shared.items()}
-        self._groups = JobGroups(self.runtime, self.spec.job, self._world_size)
+        self._groups = JobGroups(self.spec.job, self._world_size)
         self._waiting = False
         for local_rank in range(nproc):
             rank = self._first_rank + local_rank
@@ -387,7 +383,7 @@ class Launcher:
         # end the peer or make the members leave their team before the launcher could ask.
         had_team = False
         query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
-        shutdown = Shutdown(ranks, lambda: ranks.note_members(member_pids(self.runtime)) or had_team)
+        shutdown = Shutdown(ranks, lambda: ranks.note_members(member_pids()) or had_team)
         self._poll_failure = self._key_value_async(KeyValueOp.GET, FAILURE_KEY)
         self._poll_stop = self._key_value_async(KeyValueOp.GET, STOP_KEY)
         poll_kill = self._key_value_async(KeyValueOp.GET, KILL_KEY)
@@ -406,7 +402,7 @@ class Launcher:
                 shutdown.hurry()
             shutdown.escalate()
             if not (had_team or self._cause) and time.monotonic() >= query_at:
-                had_team = ranks.note_members(member_pids(self.runtime))
+                had_team = ranks.note_members(member_pids())
                 query_at = time.monotonic() + MEMBER_QUERY_INTERVAL_S
         ranks.drain(1.0)
         if not self._cause:
@@ -513,7 +509,7 @@ class Launcher:
         """Ask the local peer for the fraction of the time that the others waited for each local rank."""
         ranks = range(self._first_rank, self._first_rank + self.spec.nproc)
         try:
-            snapshot = peer_snapshot(self.runtime)
+            snapshot = peer_snapshot()
             return local_wait_shares(snapshot, self.spec.job, ranks, self._world_size, since)
         except FrogError:
             return {}

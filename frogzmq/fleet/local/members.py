@@ -7,7 +7,6 @@ import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from pathlib import Path
 
 from frogzmq.base.platform import signals
 from frogzmq.errors import DeadlineExceeded, FrogError
@@ -32,7 +31,6 @@ class MemberLauncher:
         self,
         command: Sequence[str],
         env: Mapping[str, str],
-        runtime: Path | None,
         trainings: Trainings,
         *,
         job: str,
@@ -42,7 +40,6 @@ class MemberLauncher:
     ) -> None:
         self._command = command
         self._env = env
-        self._runtime = runtime
         self._trainings = trainings
         self._job = job
         self._nproc = nproc
@@ -101,7 +98,7 @@ class MemberLauncher:
 
     def _find_members(self) -> bool:
         """Note which processes are members. The job counts as a team even before any of them has joined."""
-        self._ranks.note_members(member_pids(self._runtime))
+        self._ranks.note_members(member_pids())
         return True
 
     def _name(self, rank_process: processes.RankProcess) -> str:
@@ -134,7 +131,7 @@ class MemberLauncher:
         if time.monotonic() - self._queried_at < self._policy.query_interval_s:
             return None
         try:
-            teams = read_teams(peer_snapshot(self._runtime))
+            teams = read_teams(peer_snapshot())
             self._silent_since = math.inf
         except DeadlineExceeded:
             self._silent_since = min(self._silent_since, time.monotonic())

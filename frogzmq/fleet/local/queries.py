@@ -15,15 +15,15 @@ from frogzmq.fleet.local.restarts import MemberKey, Teams
 QUERY_TIMEOUT_S = 2.0
 
 
-def peer_snapshot(runtime: Path | None, timeout_s: float = ANSWER_TIMEOUT_S) -> PeerSnapshot:
-    with ControlConnection(locate_runtime_dir(explicit=runtime)[0], environment(), timeout_s) as peer:
+def peer_snapshot(timeout_s: float = ANSWER_TIMEOUT_S, directory: Path | None = None) -> PeerSnapshot:
+    with ControlConnection(locate_runtime_dir(explicit=directory)[0], environment(), timeout_s) as peer:
         return PeerSnapshot.parse(peer.peek())
 
 
-def member_pids(runtime: Path | None) -> set[int]:
+def member_pids() -> set[int]:
     """Return the pids of this machine's team members. The set is empty if the peer does not answer."""
     try:
-        return peer_snapshot(runtime, QUERY_TIMEOUT_S).local_pids(ParticipantState.MEMBER)
+        return peer_snapshot(QUERY_TIMEOUT_S).local_pids(ParticipantState.MEMBER)
     except FrogError:
         return set()
 
@@ -31,8 +31,7 @@ def member_pids(runtime: Path | None) -> set[int]:
 class JobGroups:
     """The process groups that a job forms from now on, and that have all of its ranks."""
 
-    def __init__(self, runtime: Path | None, job: str, world_size: int) -> None:
-        self._runtime = runtime
+    def __init__(self, job: str, world_size: int) -> None:
         self._job = job
         self._world_size = world_size
         self._earlier = {group.gid for group in self._query()}
@@ -50,7 +49,7 @@ class JobGroups:
 
     def _query(self) -> list[GroupSummary]:
         try:
-            return peer_snapshot(self._runtime, QUERY_TIMEOUT_S).groups_of(self._job, self._world_size)
+            return peer_snapshot(QUERY_TIMEOUT_S).groups_of(self._job, self._world_size)
         except FrogError:
             return []
 
@@ -65,7 +64,7 @@ def read_teams(snapshot: PeerSnapshot) -> Teams:
     return Teams(alive, snapshot.local_members())
 
 
-def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool]) -> bool:
+def needs_other_machines(directory: Path | None, is_relevant: Callable[[int], bool]) -> bool:
     """Return whether a local process whose pid ``is_relevant`` is in a team or waits in a rendezvous.
 
     A member counts from the start of its training loop until its last step, also while it waits for the
@@ -73,7 +72,7 @@ def needs_other_machines(runtime: Path | None, is_relevant: Callable[[int], bool
     launchers have met, because they notice the loss of a machine themselves.
     """
     try:
-        snapshot = peer_snapshot(runtime)
+        snapshot = peer_snapshot(directory=directory)
     except FrogError:
         return False
     done = {member.pid for member in snapshot.local_members() if member.is_present and member.is_done}

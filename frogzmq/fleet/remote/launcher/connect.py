@@ -22,14 +22,16 @@ from frogzmq.fleet.remote.launcher.tunnels import restore_tunnels
 
 
 @contextmanager
-def open_cluster(runtime: Path | None, *, persistent: bool = False, needed: str = "") -> Iterator[Cluster]:
+def open_cluster(
+    directory: Path | None = None, *, persistent: bool = False, needed: str = ""
+) -> Iterator[Cluster]:
     """Start a peer if none is running. With ``persistent``, it keeps running after the command.
 
     ``needed`` is ``all`` or the names of machines, as for ``--on``. Their SSH tunnels are restored.
     """
-    logins = read_logins(state_dir(locate_runtime_dir(explicit=runtime)[0])) if needed else {}
+    logins = read_logins(state_dir(locate_runtime_dir(explicit=directory)[0])) if needed else {}
     has_tunnels = any(login.tunnel for login in logins.values())  # they end with the peer
-    with RemoteCalls(runtime, persistent=persistent or has_tunnels) as calls:
+    with RemoteCalls(directory, persistent=persistent or has_tunnels) as calls:
         keys = load_or_create(state_dir(calls.directory))
 
         def current_machines() -> tuple[list[Machine], float]:

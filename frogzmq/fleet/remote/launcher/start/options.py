@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.fabric.config import as_range
@@ -26,7 +25,6 @@ class LaunchOptions(NamedTuple):
     nproc: int = 0
     timeout_s: float = 1800.0
     detach: bool = False
-    runtime: Path | None = None
     max_restarts: int | None = None
     gpus: int = 0
     queue: bool = False
