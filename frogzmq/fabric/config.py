@@ -21,15 +21,11 @@ from typing import Annotated, Any, Literal, TypeVar, get_args
 
 from pydantic import (
     AfterValidator,
-    AliasChoices,
     BaseModel,
     BeforeValidator,
     ConfigDict,
     Field,
-    SerializerFunctionWrapHandler,
     ValidationError,
-    model_serializer,
-    model_validator,
 )
 from pydantic_core import ErrorDetails
 
@@ -355,13 +351,13 @@ Rate = Annotated[float, BeforeValidator(as_rate), Field(ge=1e3, le=1e12)]  # bit
 Address = Annotated[str, BeforeValidator(_as_host)]
 Port = Annotated[int, Field(ge=0, lt=1 << 16)]
 
-_OLD_KEYS = {"encryption": "secrecy", "compression": "packing", "tcp_mss": "segment"}
-"""Maps each renamed setting to its older name, which is still accepted."""
+_FORMER_KEYS = {"secrecy": "encryption", "packing": "compression", "segment": "tcp_mss"}
 
 
-def _either_spelling(key: str) -> Any:
-    """Field metadata that accepts ``key`` and its older name. Errors show the name that the user wrote."""
-    return Field(validation_alias=AliasChoices(key, _OLD_KEYS[key]))
+def rename_former_keys(values: dict[str, Any]) -> dict[str, Any]:
+    """Migrate a settings file. A former key that stands beside its successor stays, and is then refused."""
+    renamed = {former: key for former, key in _FORMER_KEYS.items() if key not in values}
+    return {renamed.get(key, key): value for key, value in values.items()}
 
 
 class PeerConfig(BaseModel):
@@ -396,7 +392,7 @@ class PeerConfig(BaseModel):
     relay: bool = True
     """Relay connections between machines that cannot reach each other directly. Relayed traffic stays
     encrypted end to end."""
-    encryption: Annotated[Encryption, BeforeValidator(as_lowercase), _either_spelling("encryption")] = "full"
+    encryption: Annotated[Encryption, BeforeValidator(as_lowercase)] = "full"
     """With `full`, all traffic between machines is encrypted and authenticated. With `control`, tensors are
     sent in plaintext between machines on a local network that all use this setting, and are still verified
     against digests that are sent encrypted. With `off`, nothing is encrypted, so use it only on a trusted
@@ -418,13 +414,13 @@ class PeerConfig(BaseModel):
     congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_lowercase)] = "auto"
     """TCP congestion control. With `auto`, lossy connections use BBR and LAN connections use CUBIC, if the
     kernel allows it. With `system`, all connections use the system default."""
-    tcp_mss: Annotated[int, BeforeValidator(_as_tcp_mss), _either_spelling("tcp_mss")] = 0
+    tcp_mss: Annotated[int, BeforeValidator(_as_tcp_mss)] = 0
     """Maximum TCP segment size (MSS) in bytes, such as `1180`. Set it on both machines if a VPN or tunnel
     between them silently drops large packets (a path MTU black hole). `0` uses the system default."""
     lanes: Annotated[int, Field(ge=1, le=32)] = 2
     """Number of parallel connections to each other machine for tensor data. It is doubled on lossy paths with
     high latency. On slow links without packet loss, more connections reduce throughput."""
-    compression: Annotated[bool, _either_spelling("compression")] = True
+    compression: bool = True
     """Compress floating-point tensors losslessly on slow links, and on gigabit links while a CPU core is
     idle. This saves about a sixth of the bytes, or a third for bfloat16. It has no effect
     with `encryption = "control"`."""
@@ -450,34 +446,6 @@ class PeerConfig(BaseModel):
     `store` in the state directory. A relative path is relative to the directory of the settings file."""
     log_level: Annotated[LogLevel, BeforeValidator(as_lowercase)] = "info"
     """Minimum severity of the messages that the peer logs to stderr."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _reject_both_spellings(cls, data: object) -> object:
-        for key, old_key in _OLD_KEYS.items():
-            if isinstance(data, Mapping) and key in data and old_key in data:
-                raise ValueError(f"{key} and {old_key} are two names for the same setting. Keep only {key}")
-        return data
-
-    @model_serializer(mode="wrap")
-    def _dump_with_old_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Write renamed settings under their older names, so that older releases can read the output."""
-        return {_OLD_KEYS.get(key, key): value for key, value in dump(self).items()}
-
-    @property
-    def secrecy(self) -> Encryption:
-        """Alias of ``encryption``."""
-        return self.encryption
-
-    @property
-    def packing(self) -> bool:
-        """Alias of ``compression``."""
-        return self.compression
-
-    @property
-    def segment(self) -> int:
-        """Alias of ``tcp_mss``."""
-        return self.tcp_mss
 
 
 class _Variables(ChainMap[str, str]):
@@ -547,7 +515,7 @@ def load_config(path: Path | None = None, env: Mapping[str, str] | None = None) 
     values = {}
     if path is not None:
         path = expand_path(path, env, "Settings file")
-        values = read_toml(path)
+        values = rename_former_keys(read_toml(path))
         for key in ("arena_dir", "store_dir"):
             directory = values.get(key)
             if isinstance(directory, str) and directory:

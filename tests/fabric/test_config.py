@@ -88,6 +88,19 @@ def test_peer_address_may_omit_the_scheme_and_use_uppercase(toml) -> None:
     assert load_config(toml(text), {}).peers == ["tcp://10.0.0.1:29650", f"tcp://Box.lan:1/{'ab' * 32}"]
 
 
+def test_former_keys_in_a_file_are_migrated(toml) -> None:
+    settings = load_config(toml("secrecy = 'Control'\npacking = false\nsegment = 1180"), {})
+    assert settings == PeerConfig(encryption="control", compression=False, tcp_mss=1180)
+
+
+@pytest.mark.parametrize(
+    "text", ["secrecy = 'off'\nencryption = 'full'", "encryption = 'full'\nsecrecy = 'off'"]
+)
+def test_a_former_key_cannot_override_its_successor(toml, text: str) -> None:
+    with pytest.raises(ConfigError, match="peer.toml: Unknown key 'secrecy'"):
+        load_config(toml(text), {})
+
+
 def test_unknown_key_error_names_the_file_and_suggests_a_key(toml) -> None:
     path = toml("arena_byte = 5")
     with pytest.raises(ConfigError) as caught:

@@ -30,7 +30,7 @@ from frogzmq.fabric.client.snapshot import BulkPort, MachineStatus, PeerSnapshot
 from frogzmq.fabric.config import environment, load_config, runtime_dir, state_dir, unknown_variables
 from frogzmq.fabric.core.connections.contact import other_protocol_text
 from frogzmq.fabric.core.names import base_name
-from frogzmq.fabric.keys.keys import KEY_FILE, load, peer_id_of
+from frogzmq.fabric.keys.keys import KEY_FILE, load
 from frogzmq.fabric.runtime import directories, last_failure
 from frogzmq.fabric.runtime.control import NoPeerRunning
 from frogzmq.fabric.ssh.logins import read_logins
@@ -81,7 +81,6 @@ def check_local_machine() -> Iterator[Finding]:
     yield from _check_disks()
     directory = locate_peer_files()[0]
     yield system_checks.check_shared_memory(directory)
-    yield from _check_duplicate_keys(directory)
     if has_worker_with_other_protocol(state_dir(directory)):
         yield Finding("bad", OTHER_PROTOCOL_TEXT)
     failure = last_failure.read(state_dir(directory))
@@ -155,34 +154,6 @@ def _check_permissions() -> Iterator[Finding]:
         yield Finding(
             "ok", f"The key and known hosts in {path.parent} are private. Known machines: {known_count}."
         )
-
-
-def _check_duplicate_keys(directory: Path) -> Iterator[Finding]:
-    """Report if the default identity has two keys, which releases before 0.3.0 could create."""
-    env = environment()
-    states = [state for state in directories.default_state_dirs(env) if (state / KEY_FILE).exists()]
-    if len(states) < 2 or not directories.is_default(directory, env):
-        return
-    in_use = state_dir(directory)
-    others = [state for state in states if state != in_use]
-    described = "; ".join(_describe_key(state, in_use=state == in_use) for state in states)
-    if any(map(directories.is_paired, others)):
-        fix = (
-            "Machines that know only the unused key must be paired again (`frogzmq invite`). To use that key "
-            f"instead, stop the peer and move {in_use} away."
-        )
-    else:
-        fix = f"Nothing to do. The unused key is not paired with any machine, so you can delete {others[0]}."
-    yield Finding("note", f"This machine has two keys: {described}.", fix)
-
-
-def _describe_key(state: Path, *, in_use: bool) -> str:
-    try:
-        peer: str = peer_id_of(load(state / KEY_FILE).public)
-    except ConfigError:
-        peer = "an unreadable key"
-    paired = "paired" if directories.is_paired(state) else "not paired"
-    return f"{peer} in {state} ({paired}, {'in use' if in_use else 'unused'})"
 
 
 def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:

@@ -1,8 +1,7 @@
 """Renders a peer's snapshot in full detail, for ``frogzmq peek --once``.
 
 A snapshot is the peer's status as JSON values (``PeerQuery.snapshot``). The functions here do no I/O: they
-turn a dict into Rich renderables. A snapshot may come from another release, so a missing key is shown as
-``-`` and never raises (see ``Lenient``).
+turn a dict into Rich renderables. A value that is missing or empty is shown as ``-`` (see ``Lenient``).
 
 Some keys of the snapshot need an explanation:
 

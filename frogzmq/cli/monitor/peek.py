@@ -111,12 +111,11 @@ class LiveSnapshot:
     """
 
     def __init__(self, peer: PeerQuery) -> None:
-        from frogzmq.fabric.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
+        from frogzmq.fabric.daemon.monitoring.subscriber import Subscriber
 
         self._peer = peer
         self._last_message_at = time.monotonic()
-        publishes = (peer.directory / PUB_SOCKET).exists()  # peers of older releases do not publish
-        self._subscriber = Subscriber(peer.directory, SNAPSHOT_TOPICS) if publishes else None
+        self._subscriber = Subscriber(peer.directory, SNAPSHOT_TOPICS)
         self.state = peer.snapshot()
 
     def pause(self, seconds: float) -> None:
@@ -125,8 +124,6 @@ class LiveSnapshot:
             self.state = self._peer.snapshot()
 
     def _is_stale(self) -> bool:
-        if self._subscriber is None:
-            return True
         # group["mail"]["waits"] is the number of pending point-to-point sends and receives.
         stale = any(group["ops_in_flight"] or group["mail"]["waits"] for group in self.state["groups"])
         for topic, message in self._subscriber.pending_events():
@@ -150,8 +147,7 @@ class LiveSnapshot:
         return cached_counts != (counters["processes"], counters["members"])
 
     def close(self) -> None:
-        if self._subscriber is not None:
-            self._subscriber.close()
+        self._subscriber.close()
 
 
 def _with_runs(overview: Row, runs: Sequence[Run]) -> Row:
