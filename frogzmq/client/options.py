@@ -7,16 +7,17 @@ moved.
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.config import group_options
+from frogzmq.fabric.config import group_options, suggestion
 from frogzmq.fabric.wire.messages.groups import GroupOptions
 
 OPTION_NAMES = ("mode", "order", "receipts", "verify")
 
 
+@dataclass(init=False, slots=True, unsafe_hash=True)
 class Options:
     """Options for one process group, passed as `pg_options` to `init_process_group` or `new_group`.
 
@@ -53,7 +54,10 @@ class Options:
         ```
     """
 
-    __slots__ = OPTION_NAMES
+    mode: str | None
+    order: str | None
+    receipts: bool | None
+    verify: bool | None
 
     def __init__(
         self,
@@ -64,10 +68,8 @@ class Options:
         **unknown: object,
     ) -> None:
         for name in unknown:
-            matches = difflib.get_close_matches(name, OPTION_NAMES, n=1, cutoff=0.3)
-            suggestion = f" (did you mean {matches[0]!r}?)" if matches else ""
             raise ConfigError(
-                f"frogzmq.Options has no option {name!r}{suggestion}. Valid options are: "
+                f"frogzmq.Options has no option {name!r}{suggestion(name, OPTION_NAMES)}. Valid options are: "
                 f"{', '.join(OPTION_NAMES)}."
             )
         self.mode = mode
@@ -76,7 +78,7 @@ class Options:
         self.verify = verify
         # Validate the arguments now, so that an error points at the caller's line. Values from the
         # environment are validated when the group is created.
-        group_options({}, mode, order, receipts, verify)
+        self.resolve({})
 
     def resolve(self, env: Mapping[str, str] | None = None) -> GroupOptions:
         """Return the effective options, with unset ones filled in from the environment and the defaults.
@@ -90,22 +92,7 @@ class Options:
         Raises:
             ConfigError: An option or an environment variable has an invalid value.
         """
-        return group_options(env, *self._values())
-
-    def __repr__(self) -> str:
-        items = zip(OPTION_NAMES, self._values(), strict=True)
-        return f"frogzmq.Options({', '.join(f'{name}={value!r}' for name, value in items)})"
-
-    def _values(self) -> tuple[str | None, str | None, bool | None, bool | None]:
-        return self.mode, self.order, self.receipts, self.verify
-
-    def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Options):
-            return NotImplemented
-        return self._values() == other._values()
-
-    def __hash__(self) -> int:
-        return hash(self._values())
+        return group_options(env, self.mode, self.order, self.receipts, self.verify)
 
 
 def options_from(pg_options: object) -> Options:

@@ -554,7 +554,7 @@ def explain(source: str, detail: ErrorDetails, model: type[BaseModel], data: obj
         known = _keys_of(model)
         unknown_key = str(detail["loc"][-1])
         return (
-            f"{source}: Unknown key {key!r}{_suggestion(unknown_key, known)}. Known keys: {', '.join(known)}."
+            f"{source}: Unknown key {key!r}{suggestion(unknown_key, known)}. Known keys: {', '.join(known)}."
         )
     if detail["type"] == "missing":
         return f"{source}: The required key {key} is missing."
@@ -620,7 +620,7 @@ def path_for_user(path: str | os.PathLike[str]) -> Path:
 def unknown_variables(env: Mapping[str, str] | None = None) -> list[str]:
     """Return a warning for each unrecognized FROGZMQ_* variable, with the closest known name."""
     return [
-        f"Unknown environment variable {name}{_suggestion(name, VARIABLES, 'FROGZMQ_')}. "
+        f"Unknown environment variable {name}{suggestion(name, VARIABLES, 'FROGZMQ_')}. "
         f"Known variables: {', '.join(VARIABLES)}."
         for name in sorted(environment(env))
         if name.startswith("FROGZMQ_") and name not in VARIABLES
@@ -668,11 +668,11 @@ def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
     if normalized in names:
         return normalized
     raise ConfigError(
-        f"{source}: Unknown value {value!r}{_suggestion(value, names)}. Allowed values: {', '.join(names)}."
+        f"{source}: Unknown value {value!r}{suggestion(value, names)}. Allowed values: {', '.join(names)}."
     )
 
 
-def _suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:
+def suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Return a " (did you mean ...?)" suffix, or "" if no known name is close.
 
     ``prefix`` is removed from all names before comparing them, because a shared prefix would make any two
