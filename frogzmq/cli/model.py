@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-from enum import Enum
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -19,16 +18,9 @@ if TYPE_CHECKING:
 
 app = new_app("Check whether a Hugging Face model fits on this machine, or merge an adapter into one.")
 
-
-class Dtype(str, Enum):
-    AUTO = "auto"
-    BFLOAT16 = "bfloat16"
-    FLOAT16 = "float16"
-    FLOAT32 = "float32"
-
-
 DtypeOption = Annotated[
-    Dtype, typer.Option(help="The dtype in which the model is loaded. With auto, it is the checkpoint's.")
+    Literal["auto", "bfloat16", "float16", "float32"],
+    typer.Option(help="The dtype in which the model is loaded. With auto, it is the checkpoint's."),
 ]
 RevisionOption = Annotated[
     str | None,
@@ -46,7 +38,7 @@ def fit(
         str, typer.Argument(metavar="NAME", help="A model's name on the Hugging Face Hub, or its directory.")
     ],
     *,
-    dtype: DtypeOption = Dtype.AUTO,
+    dtype: DtypeOption = "auto",
     four_bit: Annotated[
         bool, typer.Option("--4bit", help="Quantize the model to bitsandbytes' NF4 while it is loaded.")
     ] = False,
@@ -78,7 +70,7 @@ def fit(
 
     result = predict_fit(
         name,
-        dtype=dtype.value,
+        dtype=dtype,
         four_bit=four_bit,
         max_memory=max_memory,
         revision=revision,
@@ -104,7 +96,7 @@ def merge(
             "names.",
         ),
     ] = None,
-    dtype: DtypeOption = Dtype.AUTO,
+    dtype: DtypeOption = "auto",
     *,
     four_bit: Annotated[
         bool, typer.Option("--4bit", help="Quantize the merged model to bitsandbytes' NF4, which rounds it.")
@@ -125,7 +117,7 @@ def merge(
     from frogzmq.integrations.transformers import merge_adapter
     from frogzmq.integrations.transformers.fit import nf4_config
 
-    options: dict[str, Any] = {"dtype": dtype.value, "trust_remote_code": trust_remote_code}
+    options: dict[str, Any] = {"dtype": dtype, "trust_remote_code": trust_remote_code}
     if revision is not None:
         options["revision"] = revision
     if four_bit:

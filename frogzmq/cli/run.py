@@ -146,7 +146,7 @@ def _read_hooks(
     fields["follow"] = not fields.pop("no_follow", False)
     if team.checkpoint_interval is not None:
         fields["checkpoint_interval"] = read_duration("--checkpoint-interval", team.checkpoint_interval)
-    if team.exchange is run_options.ExchangeKind.DILOCO:
+    if team.exchange == "diloco":
         fields.setdefault("sync_every", run_options.DEFAULT_SYNC_EVERY)
     elif team.sync_every is not None:
         raise ConfigError("--sync-every requires --exchange diloco.")

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import enum
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from typer import Option
 
@@ -12,19 +11,6 @@ from frogzmq.fleet.commands import DEFAULT_MAX_RESTARTS
 
 DEFAULT_SYNC_EVERY = 30
 MAX_SEED = 2**32 - 1  # the limit of NumPy and of PYTHONHASHSEED
-
-
-class ExchangeKind(str, enum.Enum):
-    EXACT = "exact"
-    BF16 = "bf16"
-    INT8 = "int8"
-    FP4 = "fp4"
-    DILOCO = "diloco"
-
-
-class AloneKind(str, enum.Enum):
-    CONTINUE = "continue"
-    WAIT = "wait"
 
 
 class JobOptions(NamedTuple):
@@ -202,7 +188,7 @@ class TeamOptions(NamedTuple):
         ),
     ] = None
     exchange: Annotated[
-        ExchangeKind | None,
+        Literal["exact", "bf16", "int8", "fp4", "diloco"] | None,
         Option(
             help="Send exact gradients (the default), round them to bfloat16, quantize them to 8 or 4 bits, "
             "or use DiLoCo. All but the first change the result."
@@ -246,7 +232,8 @@ class TeamOptions(NamedTuple):
         bool, Option("--no-follow", help="Let a member work even if it slows the team down.")
     ] = False
     alone: Annotated[
-        AloneKind | None, Option(help="What to do after losing half of the members. Default: continue.")
+        Literal["continue", "wait"] | None,
+        Option(help="What to do after losing half of the members. Default: continue."),
     ] = None
 
 

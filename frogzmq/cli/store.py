@@ -12,7 +12,6 @@ from typing import Annotated, Any
 
 import typer
 from rich.table import Table
-from rich.text import Text
 
 from frogzmq.base.text import format_bytes
 from frogzmq.cli.pairing import report_other_protocols
@@ -252,5 +251,5 @@ def _print_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None
             heading, justify="right" if heading == "Size" else "left", no_wrap=not is_last, overflow="fold"
         )
     for row in rows:  # names and labels must not be able to send commands to the terminal
-        table.add_row(*(Text("".join(char if char.isprintable() else "?" for char in cell)) for cell in row))
+        table.add_row(*("".join(char if char.isprintable() else "?" for char in cell) for cell in row))
     console().print(table)

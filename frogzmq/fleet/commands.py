@@ -174,6 +174,8 @@ def _peer_options(runtime_dir: RuntimeDir = None, version: Version = False) -> N
 
 
 def console() -> Console:
+    """Return a console that prints strings as they are, because they may contain the user's names."""
     from rich.console import Console
 
-    return Console(width=None if sys.stdout.isatty() else _UNLIMITED_WIDTH, highlight=False)
+    width = None if sys.stdout.isatty() else _UNLIMITED_WIDTH
+    return Console(width=width, highlight=False, markup=False, emoji=False)

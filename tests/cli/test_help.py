@@ -98,3 +98,10 @@ def test_tables_are_not_wrapped_if_output_is_not_a_terminal(capsys: pytest.Captu
     table.add_row("beta", "x" * 500)
     console().print(table)
     assert "x" * 500 in capsys.readouterr().out
+
+
+def test_names_in_tables_are_not_markup(capsys: pytest.CaptureFixture[str]) -> None:
+    table = Table("name", title="[/title]")
+    table.add_row("[red]:frog:[/nothing]")
+    console().print(table)
+    assert capsys.readouterr().out.count("[red]:frog:[/nothing]") == 1

@@ -7,7 +7,6 @@ import time
 from dataclasses import dataclass, field
 
 from rich.table import Table
-from rich.text import Text
 
 from frogzmq.base.text import format_bytes, list_some
 from frogzmq.base.types import PeerId
@@ -114,7 +113,7 @@ def show_checkpoints() -> None:
         table = Table("JOB", "RUN", "STEP", "SAVED", "SIZE", "MACHINES", box=None, pad_edge=False)
         for newest, *_ in runs:
             cells = (newest.label.job, newest.run, str(newest.label.step), newest.saved_at)
-            table.add_row(*map(Text, (*cells, format_bytes(newest.size), newest.machines)))
+            table.add_row(*cells, format_bytes(newest.size), newest.machines)
         console().print(table)
     else:
         print(f"No reachable machine has a checkpoint. {SERVING_ADVICE}")

@@ -242,7 +242,7 @@ def bench(  # noqa: PLR0913 (one parameter per option)
     try:
         results = measure(console)
     except FrogError as error:
-        console.print(f"The benchmark failed. {error}", style="red", markup=False, highlight=False)
+        console.print(f"The benchmark failed. {error}", style="red")
         raise typer.Exit(2) from None
     except KeyboardInterrupt:
         console.print("Interrupted. All benchmark processes have exited.")

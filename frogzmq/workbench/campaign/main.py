@@ -7,7 +7,6 @@ gradients). Its settings and results are saved in a JSON file, the *record*.
 from __future__ import annotations
 
 import json
-import sys
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
@@ -18,7 +17,7 @@ from frogzmq.base.files import check_parent_dir, expand_path
 from frogzmq.base.platform.shell import quote_operand
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
-from frogzmq.fleet.commands import console, new_app
+from frogzmq.fleet.commands import console, new_app, print_note
 from frogzmq.workbench.campaign.record import Record, read_record, resume_record, versions
 from frogzmq.workbench.campaign.systems import (
     MODES,
@@ -33,7 +32,7 @@ from frogzmq.workbench.campaign.systems import (
 from frogzmq.workbench.lab.emulator import build
 from frogzmq.workbench.lab.lab import interrupt_on_signals, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout, load_layout
-from frogzmq.workbench.lab.main import DeclareOption, LayoutArgument, resolve_congestion
+from frogzmq.workbench.lab.main import CongestionOption, DeclareOption, LayoutArgument
 
 app = new_app(
     "Compare Gloo and frogzmq by running the same training workload with each over emulated links. "
@@ -44,7 +43,10 @@ MAX_RANKS_PER_HOST = 16
 DEFAULT_SYSTEMS = "gloo,auto,shard,faithful,auto:gloo"
 
 TrainingOption = Annotated[
-    str, typer.Option(help="The workload: digits (0.2 MB of gradients per step) or text (44 MB).")
+    WorkloadName,
+    typer.Option(
+        case_sensitive=False, help="A step has 0.2 MB of gradients with digits, and 44 MB with text."
+    ),
 ]
 SystemsOption = Annotated[
     str,
@@ -63,9 +65,6 @@ BucketViewOption = Annotated[
 ]
 StepsOption = Annotated[
     int, typer.Option(min=0, help="Training steps per run. 0 uses the workload's default.")
-]
-CongestionOption = Annotated[
-    str, typer.Option(help="TCP congestion control: bbr or cubic. Defaults to the layout's setting.")
 ]
 TimeoutOption = Annotated[
     float,
@@ -114,7 +113,7 @@ def run(  # noqa: PLR0913  There is one parameter per command-line option.
             "to emulate computation on a GPU.",
         ),
     ] = 0.0,
-    cc: CongestionOption = "",
+    cc: CongestionOption = None,
     declare: DeclareOption = False,
     timeout: TimeoutOption = 0.0,
     out: RecordFileOption = None,
@@ -128,12 +127,11 @@ def run(  # noqa: PLR0913  There is one parameter per command-line option.
     Example: frogzmq campaign run homes
     """
     loaded_layout = load_layout(layout)
-    name = _parse_workload(training)
-    defaults = WORKLOAD_DEFAULTS[name]
+    defaults = WORKLOAD_DEFAULTS[training]
     settings = Settings(
         layout=Path(layout).stem,
-        training=name,
-        congestion=resolve_congestion(cc, loaded_layout),
+        training=training,
+        congestion=cc or loaded_layout.congestion,
         steps=steps or defaults.steps,
         batch=batch or defaults.batch,
         lr=lr or defaults.lr,
@@ -149,7 +147,9 @@ def run(  # noqa: PLR0913  There is one parameter per command-line option.
     reason = unavailable_reason()
     if reason:
         raise ConfigError(f"A campaign needs a lab, which cannot be created on this machine: {reason}.")
-    path = expand_path(out or f"{settings.layout}-{name}-{settings.congestion}.json", environment(), "--out")
+    path = expand_path(
+        out or f"{settings.layout}-{training}-{settings.congestion}.json", environment(), "--out"
+    )
     check_parent_dir(path, "--out")
     record = resume_record(path, new_record(settings, loaded_layout))
     _execute(record, path, timeout)
@@ -191,15 +191,6 @@ def _check_systems(settings: Settings) -> None:
             "--systems includes torchft, which is not installed. Install it with: "
             "pip install torchft==0.2.0 opentelemetry-exporter-otlp-proto-http==1.39.0"
         )
-
-
-def _parse_workload(name: str) -> WorkloadName:
-    for known in WORKLOAD_DEFAULTS:
-        if name.lower() == known:
-            return known
-    raise ConfigError(
-        f"Unknown workload {name!r} for --training. Choose from: {', '.join(WORKLOAD_DEFAULTS)}."
-    )
 
 
 def _parse_ranks_per_host(text: str) -> list[int]:
@@ -247,17 +238,17 @@ def _execute(record: Record, path: Path, timeout_s: float) -> None:
     build()  # Build the emulator first, so that a missing compiler is not recorded as a failed run.
     record.write(path)
     try:
-        run_campaign(record, path, timeout_s or default_timeout_s(record), _log)
+        run_campaign(record, path, timeout_s or default_timeout_s(record), print_note)
     except KeyboardInterrupt:
         done = len(record.runs)
         remaining = len(record.pending_runs())
-        _log(f"Interrupted. {path} contains {done} of {done + remaining} runs. Repeat the command to resume.")
+        print_note(
+            f"Interrupted. {path} contains {done} of {done + remaining} runs. Repeat the command to resume."
+        )
         raise
-    _log(f"All runs are saved in {path}. For a report: `frogzmq campaign report {quote_operand(str(path))}`")
-
-
-def _log(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    print_note(
+        f"All runs are saved in {path}. For a report: `frogzmq campaign report {quote_operand(str(path))}`"
+    )
 
 
 def _print_results(records: list[Record], as_json: bool) -> None:

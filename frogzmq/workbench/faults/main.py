@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import psutil
 import typer
@@ -33,7 +33,7 @@ from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.main import LayoutArgument
 
 FAULTS = ("kill", "peer", "cut", "sleep")
-TESTS = (*FAULTS, "split", "join", "speeds", "power", "churn", "diloco")
+Drill = Literal["kill", "peer", "cut", "sleep", "split", "join", "speeds", "power", "churn", "diloco"]
 # The minimum duration of a DiLoCo inner step, by workload. Steps are padded with sleep to this length, so
 # that four emulated machines together use less than two CPU cores.
 INNER_STEP_S = {"text": 0.3, "digits": 0.05}
@@ -45,11 +45,9 @@ COMPUTE_FACTOR = 16  # In the speeds test, computation takes this many times as 
 
 
 def team(
-    drill: Annotated[
-        str, typer.Argument(metavar="DRILL", help=f"The fault-injection test to run: {', '.join(TESTS)}.")
-    ],
+    drill: Annotated[Drill, typer.Argument(metavar="DRILL", help="The fault-injection test to run.")],
     layout: LayoutArgument = "gigabit",
-    training: Annotated[str, typer.Option(metavar="NAME", help="The workload: text or digits.")] = "text",
+    training: Annotated[WorkloadName, typer.Option(help="The workload.")] = "text",
     times: Annotated[
         int, typer.Option(min=1, help="Number of faults to inject in the kill, peer, cut and sleep tests.")
     ] = 20,
@@ -73,10 +71,7 @@ def team(
 
     Example: frogzmq lab team kill
     """
-    for value, allowed in ((drill, TESTS), (training, ("text", "digits"))):
-        if value not in allowed:
-            raise ConfigError(f"Unknown value {value!r}. Choose from: {', '.join(allowed)}.")
-    tests = FaultTests(load_layout(layout), "text" if training == "text" else "digits", verbose)
+    tests = FaultTests(load_layout(layout), training, verbose)
     if len(tests.layout.hosts) < 3:
         raise ConfigError(
             f"Fault-injection tests need at least three machines, but {layout} has {len(tests.layout.hosts)}."

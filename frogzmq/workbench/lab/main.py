@@ -16,7 +16,7 @@ from frogzmq.fabric.config import bytes_in
 from frogzmq.fleet.commands import new_app
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
-from frogzmq.workbench.lab.layout import Congestion, Host, Layout, SharedUplink, known_layouts, load_layout
+from frogzmq.workbench.lab.layout import Congestion, Host, SharedUplink, known_layouts, load_layout
 
 app = new_app(
     "Emulate a network of machines on this one, using network namespaces and links with configurable "
@@ -29,10 +29,8 @@ LayoutArgument = Annotated[
     ),
 ]
 CongestionOption = Annotated[
-    str,
-    typer.Option(
-        "--cc", metavar="NAME", help="TCP congestion control: bbr or cubic. Defaults to the layout's setting."
-    ),
+    Congestion | None,
+    typer.Option("--cc", case_sensitive=False, help="TCP congestion control. Defaults to the layout's."),
 ]
 DeclareOption = Annotated[
     bool, typer.Option("--declare", help="Set each peer's uplink and downlink settings from the layout.")
@@ -43,13 +41,6 @@ NameOption = Annotated[
 ]
 
 
-def resolve_congestion(name: str, layout: Layout) -> Congestion:
-    """Return the congestion control selected by ``--cc``, or the layout's if the option is empty."""
-    if name.lower() in ("", "bbr", "cubic"):
-        return name.lower() or layout.congestion  # type: ignore[return-value]
-    raise ConfigError(f"Unknown congestion control {name!r} for --cc. Use bbr or cubic.")
-
-
 def parse_bytes(text: str, option: str) -> int:
     """Parse a size such as 8MB. Raises ``ConfigError``, which names ``option``, if it is invalid."""
     try:
@@ -58,12 +49,12 @@ def parse_bytes(text: str, option: str) -> int:
         raise ConfigError(f"Invalid value {text!r} for {option}. It must be {error}.") from None
 
 
-def _new_lab(layout: str, cc: str, name: str, seed: int) -> Lab:
+def _new_lab(layout: str, cc: Congestion | None, name: str, seed: int) -> Lab:
     """Return the lab that the options describe. From now on, signals interrupt the command."""
     loaded_layout = load_layout(layout)
     interrupt_on_signals()
     name = name or layout.lower().removesuffix(".toml").rsplit("/", 1)[-1]
-    return Lab(loaded_layout, name, congestion=resolve_congestion(cc, loaded_layout), seed=seed)
+    return Lab(loaded_layout, name, congestion=cc or loaded_layout.congestion, seed=seed)
 
 
 @app.command("list")
@@ -81,7 +72,7 @@ def list_() -> None:
 @app.command()
 def up(
     layout: LayoutArgument,
-    cc: CongestionOption = "",
+    cc: CongestionOption = None,
     name: NameOption = "",
     seed: SeedOption = 1,
     detach: Annotated[
@@ -115,7 +106,7 @@ def run(
         list[str] | None,
         typer.Argument(metavar="COMMAND", help="The command for each rank. Put it after --."),
     ] = None,
-    cc: CongestionOption = "",
+    cc: CongestionOption = None,
     ranks_per_host: Annotated[int, typer.Option(min=1, max=64, help="Number of ranks per machine.")] = 1,
     name: NameOption = "",
     seed: SeedOption = 1,

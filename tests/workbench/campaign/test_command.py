@@ -31,19 +31,23 @@ def error_message(*arguments: str) -> str:
     ("arguments", "pattern"),
     [
         (["hommes"], r"Unknown layout 'hommes'\. .*known name: buildings, gigabit, homes"),
-        (
-            ["lan", "--training", "images"],
-            r"Unknown workload 'images' for --training\. Choose from: digits, text",
-        ),
         (["lan", "--systems", "gloo,shrad"], r"Unknown system 'shrad' for --systems\. Did you mean 'shard'"),
         (["lan", "--ranks-per-host", "1,0"], "Use numbers from 1 to 16"),
         (["lan", "--bucket-view", "maybe"], "Use on, off or on,off"),
-        (["lan", "--cc", "reno"], "Use bbr or cubic"),
         (["lan", "--systems", "every_k", "--steps", "6"], "every_k needs a multiple of 4"),
     ],
 )
 def test_invalid_option_error_lists_the_allowed_values(arguments: list[str], pattern: str) -> None:
     assert re.search(pattern, error_message("run", *arguments))
+
+
+@pytest.mark.parametrize(
+    ("flag", "choices"), [("--training", "'digits', 'text'"), ("--cc", "'bbr', 'cubic'")]
+)
+def test_an_unknown_choice_is_refused_with_the_known_ones(flag: str, choices: str) -> None:
+    result = CliRunner().invoke(app, ["run", "lan", flag, "other"], catch_exceptions=False)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert re.search(f"{flag}.*'other'.*{choices}", result.stderr)
 
 
 def test_error_without_root_suggests_sudo(monkeypatch: pytest.MonkeyPatch) -> None:
