@@ -1,1 +1,1 @@
-"""Tests and measures frogzmq: benchmarks, emulated networks, simulated gossip, faults and device checks."""
+"""Tests and measures frogzmq: benchmarks, emulated networks, simulated gossip and faults."""

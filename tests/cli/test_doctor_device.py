@@ -19,7 +19,7 @@ from support.peers.processes import ROOT
 
 from frogzmq.cli.doctor import device_report
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.device_checks.__main__ import find_device
+from frogzmq.fleet.device_checks.__main__ import find_device
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.cold_start]
 
@@ -27,7 +27,7 @@ EXTENSION = """
 import os, sys, time
 
 def load():
-    if "frogzmq.workbench.device_checks" in " ".join(sys.orig_argv):  # not in the peer
+    if "frogzmq.fleet.device_checks" in " ".join(sys.orig_argv):  # not in the peer
         from support.devices import device
         device.register(like_mps={like_mps})
         if "computation" in sys.orig_argv[-1]:

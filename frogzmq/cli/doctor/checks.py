@@ -40,10 +40,10 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.reports import printable
+from frogzmq.fleet.device_checks.probe import check_compiler
 from frogzmq.fleet.remote import accelerators
 from frogzmq.fleet.remote.unused_gpus import explain_unused_gpus
 from frogzmq.fleet.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_with_other_protocol
-from frogzmq.workbench.device_checks.probe import check_compiler
 
 MIN_DISK_BYTES = 16 << 20  # less free disk space is reported
 # Test data for detecting an MTU (maximum packet size) problem. It is large enough to need full-size packets,

@@ -1,6 +1,6 @@
 """``frogzmq doctor --device``: checks an accelerator, and prints a report for a bug tracker.
 
-The checks are in ``frogzmq.workbench.device_checks``. They run in subprocesses, so a driver that crashes or
+The checks are in ``frogzmq.fleet.device_checks``. They run in subprocesses, so a driver that crashes or
 hangs cannot prevent the report. The two ranks use a temporary peer on loopback, which no other job can see.
 """
 
@@ -22,7 +22,7 @@ from frogzmq.base.compat import module_command
 from frogzmq.errors import FrogError
 from frogzmq.fabric.config import environment
 from frogzmq.fabric.runtime.control import ControlConnection
-from frogzmq.workbench.device_checks.probe import probe_devices
+from frogzmq.fleet.device_checks.probe import probe_devices
 
 DEADLINE_S = 50.0  # for the ranks, in addition to the time that probing the devices takes
 EXIT_TIMEOUT_S = 2.0  # for each process
@@ -30,7 +30,7 @@ POLL_INTERVAL_S = 0.05
 QUOTED_LOG_LINES = 12
 _PEER_SETTINGS = 'bind = "127.0.0.1"\nadvertise = ["127.0.0.1"]\nport = 0\ndiscover = false\n'
 _JOB_VARIABLES = ("FROGZMQ_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_")
-_RANK = "frogzmq.workbench.device_checks"
+_RANK = "frogzmq.fleet.device_checks"
 
 Ranks = list[subprocess.Popen[bytes]]
 

@@ -26,7 +26,7 @@ EXIT_TIMEOUT_S = 2.0  # a process that is stuck in a driver may survive being ki
 _SCRIPT = """\
 import sys
 sys.path[:] = filter(None, sys.path)
-from frogzmq.workbench.device_checks import computation
+from frogzmq.fleet.device_checks import computation
 computation.report(computation.{check}, {device!r})
 """
 _MASKS = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}  # of the devices that Triton supports

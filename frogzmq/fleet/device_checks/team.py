@@ -13,11 +13,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.backend.tensors.packing import copy_all, host_copies
-from frogzmq.team.gradients import replica
-from frogzmq.team.gradients.buckets import BucketMemory
-from frogzmq.team.state.checkpoint import Checkpoint
-from frogzmq.team.team import Team
-from frogzmq.workbench.device_checks.rank import (
+from frogzmq.fleet.device_checks.rank import (
     BATCH_SIZE,
     CPU,
     STEPS,
@@ -30,6 +26,10 @@ from frogzmq.workbench.device_checks.rank import (
     make_data,
     make_model,
 )
+from frogzmq.team.gradients import replica
+from frogzmq.team.gradients.buckets import BucketMemory
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.team import Team
 
 EPOCHS = 1_000_000  # the team is stopped long before
 POLL_INTERVAL_S = 0.05

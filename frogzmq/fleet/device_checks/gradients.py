@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.backend.tensors.packing import MAX_COPIES_IN_FLIGHT, MAX_PACKED_BYTES, copy_all, unpack
+from frogzmq.fleet.device_checks.rank import Rank, WrongResult
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.filling import BucketFiller, FiniteSums
-from frogzmq.workbench.device_checks.rank import Rank, WrongResult
 
 FACTOR = 0.75  # its products with the test's values are exact in float32
 SMALL_SIZES = (1, 3, 4099)

@@ -6,7 +6,7 @@ import sys
 import pytest
 from support.devices import hardware
 
-from frogzmq.workbench.device_checks.probe import probe_devices
+from frogzmq.fleet.device_checks.probe import probe_devices
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.linux, hardware.required]
 
@@ -88,6 +88,6 @@ def test_a_wrong_result_fails(probe):
 
 
 def test_a_hang_ends_at_the_deadline(probe, monkeypatch):
-    monkeypatch.setattr("frogzmq.workbench.device_checks.probe.TIMEOUT_S", 0.5)
+    monkeypatch.setattr("frogzmq.fleet.device_checks.probe.TIMEOUT_S", 0.5)
     findings = probe("T4", ["cuda:0"], "threading.Event().wait()")
     assert states(findings) == ["bad Computation"]

@@ -14,7 +14,7 @@ from torch._C._distributed_c10d import FileStore
 from torch.nn.parallel import DistributedDataParallel
 
 from frogzmq.backend.tensors.accelerator import accelerator_of
-from frogzmq.workbench.device_checks.rank import (
+from frogzmq.fleet.device_checks.rank import (
     CPU,
     STEPS,
     TIMEOUT_S,

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from frogzmq.workbench.device_checks.rank import CPU, TOLERANCE, Rank, compute_loss, make_data, make_model
+from frogzmq.fleet.device_checks.rank import CPU, TOLERANCE, Rank, compute_loss, make_data, make_model
 
 
 def report(check: Callable[[torch.device], None], device: str) -> None:
@@ -35,7 +35,7 @@ def _gradient(device: torch.device) -> Tensor:
 
 
 def run_kernel(device: torch.device) -> None:
-    from frogzmq.workbench.device_checks.triton_kernel import increment
+    from frogzmq.fleet.device_checks.triton_kernel import increment
 
     torch.get_device_module(device).set_device(device)
     value = torch.ones(1, device=device)

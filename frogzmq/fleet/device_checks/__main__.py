@@ -28,10 +28,10 @@ from frogzmq.backend.tensors.accelerator import (
 from frogzmq.base.platform import processes
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.client import Client
-from frogzmq.workbench.device_checks.backend import check_collectives, check_ddp
-from frogzmq.workbench.device_checks.gradients import check_gradients
-from frogzmq.workbench.device_checks.rank import CPU, Rank, WrongResult
-from frogzmq.workbench.device_checks.team import check_team
+from frogzmq.fleet.device_checks.backend import check_collectives, check_ddp
+from frogzmq.fleet.device_checks.gradients import check_gradients
+from frogzmq.fleet.device_checks.rank import CPU, Rank, WrongResult
+from frogzmq.fleet.device_checks.team import check_team
 
 TRACEBACK_FRAMES = 6
 _ADVICE = (
