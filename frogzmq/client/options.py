@@ -94,6 +94,9 @@ class Options:
         """
         return group_options(env, self.mode, self.order, self.receipts, self.verify)
 
+    def __repr__(self) -> str:
+        return f"frogzmq.Options({', '.join(f'{name}={getattr(self, name)!r}' for name in OPTION_NAMES)})"
+
 
 def options_from(pg_options: object) -> Options:
     """Convert a ``pg_options`` argument, which may be ``Options``, a mapping or None, to ``Options``."""

@@ -49,7 +49,8 @@ def test_each_disk_is_reported_once_with_a_warning_before_it_is_full(
     monkeypatch.setattr(
         checks.space, "measure", lambda _: files.Disk(Path("/home"), free, 256 << 30, has_free_inodes)
     )
-    (finding,) = checks._check_disks(tmp_path)
+    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", str(tmp_path))
+    (finding,) = checks._check_disks()
     assert finding.state == state
     assert text in finding.message
 
