@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import closing
+from unittest import mock
 
 import pytest
 from support.peers.processes import ROOT, Fleet
@@ -85,7 +86,8 @@ def _project(tmp_path, monkeypatch):
 
 def run(peer, code, nproc=1, max_nodes=2):
     spec = LaunchSpec([sys.executable, "-c", code], "train.py", 1, nproc, -1, 60.0, max_nodes, max_restarts=1)
-    return launch(spec, peer.runtime_dir)
+    with mock.patch.dict(os.environ, FROGZMQ_RUNTIME_DIR=str(peer.runtime_dir)):
+        return launch(spec)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGKILL")
