@@ -32,7 +32,7 @@ from frogzmq.fabric.runtime.upgrade import has_worker
 from frogzmq.fabric.store.settings import recorded_directory
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fabric.wire.reports import printable
-from frogzmq.fleet.commands import EXIT_CHECK_FAILED, new_app, print_note
+from frogzmq.fleet.commands import EXIT_CHECK_FAILED, RuntimeDir, new_app, print_note
 from frogzmq.fleet.install import service_hosts, systemd
 from frogzmq.fleet.install.login_shell import worker_variables
 from frogzmq.fleet.install.service_hosts import ServiceHosts
@@ -57,21 +57,12 @@ ConfigOption = Annotated[
         "~/.config/frogzmq/peer.toml if it exists.",
     ),
 ]
-RuntimeOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--runtime-dir",
-        metavar="DIR",
-        help="Runtime directory for the peer. Default: FROGZMQ_RUNTIME_DIR if set, else the directory of "
-        "this user's default peer.",
-    ),
-]
 
 
 @app.command()
 def install(
     config: ConfigOption = None,
-    runtime: RuntimeOption = None,
+    runtime: RuntimeDir = None,
     linger: Annotated[
         bool, typer.Option(help="Enable lingering, so that the peer starts at boot and survives logout.")
     ] = True,
@@ -95,7 +86,7 @@ def install(
         raise ConfigError("--allow and --hours configure the worker. Add --worker to install it.")
     settings = _settings_file(config)
     load_config(settings)  # report mistakes here, not in the journal
-    variables = _service_variables(settings, runtime)
+    variables = _service_variables(settings)
     units: service_hosts.Services = {UNIT_NAME: {}}
     if worker:
         units[WORKER_UNIT_NAME] = worker_variables(environment())
@@ -106,7 +97,7 @@ def install(
         return
     if problem := systemd.unavailable_reason():
         raise ConfigError(problem)
-    directory = runtime_dir(explicit=runtime)  # raises if it is unusable
+    directory = runtime_dir()  # raises if it is unusable
     if worker:
         worker_commands.configure(directory, allow or [], hours)
     _install_units(state_dir(directory), units, variables)
@@ -118,9 +109,9 @@ def install(
         systemctl("enable", os.fspath(unit_path(unit)))
     _set_up_lingering(linger)
     if worker:
-        _start_with_worker(runtime)
+        _start_with_worker()
         return
-    _start(runtime)
+    _start()
     if _is_installed(WORKER_UNIT_NAME):
         print("The worker's service was not changed. To update it too, add --worker.")
 
@@ -273,16 +264,16 @@ def _settings_file(explicit: Path | None) -> Path | None:
     return default if default.exists() else None
 
 
-def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str, str | None]:
+def _service_variables(settings: Path | None) -> dict[str, str | None]:
     """Return the environment variables that give the service this shell's installation, settings and key.
 
     The unit must set them, because systemd does not read shell profiles. FROGZMQ_RUNTIME_DIR is set only if
     the user chose a directory, because a directory other than the default has its own key.
     """
     env = environment()
-    has_explicit_dir = runtime is not None or env.get("FROGZMQ_RUNTIME_DIR")
+    has_explicit_dir = env.get("FROGZMQ_RUNTIME_DIR")
     variables = {
-        "FROGZMQ_RUNTIME_DIR": os.fspath(_directory(runtime)) if has_explicit_dir else None,
+        "FROGZMQ_RUNTIME_DIR": os.fspath(_directory()) if has_explicit_dir else None,
         "FROGZMQ_CONFIG": os.fspath(settings) if settings else None,
         "XDG_STATE_HOME": env.get("XDG_STATE_HOME") or None,
     }
@@ -332,7 +323,7 @@ def _set_up_lingering(enable: bool) -> None:
 
 
 # ---------------------------------------------------------------------------------- the running peer
-def _start(runtime: Path | None) -> None:
+def _start() -> None:
     """Start the service. It replaces an idle peer immediately, and a busy peer after that peer has exited."""
     if _service_is_busy():
         print(
@@ -341,7 +332,7 @@ def _start(runtime: Path | None) -> None:
         )
         return
     systemctl("stop", UNIT_NAME)
-    directory = _directory(runtime)
+    directory = _directory()
     other_pid = _peer_pid(directory)  # started by `frogzmq join`, manually, or by a job
     if other_pid is not None and _is_idle(directory):
         with PeerQuery(directory) as peer:
@@ -349,7 +340,7 @@ def _start(runtime: Path | None) -> None:
                 print(f"Stopped the idle peer that was running (pid {other_pid}).")
     systemctl("start", UNIT_NAME)
     deadline = time.monotonic() + systemd.START_TIMEOUT_S
-    while (pid := _peer_pid(_directory(runtime))) is None:
+    while (pid := _peer_pid(_directory())) is None:
         if systemd.has_exited() or time.monotonic() >= deadline:
             raise PeerUnreachable(
                 f"The service is installed, but no peer has started in {directory}. systemd keeps retrying; "
@@ -365,8 +356,8 @@ def _start(runtime: Path | None) -> None:
         )
 
 
-def _directory(runtime: Path | None = None) -> Path:
-    return locate_runtime_dir(explicit=runtime)[0]
+def _directory() -> Path:
+    return locate_runtime_dir()[0]
 
 
 def _service_is_busy() -> bool:
@@ -405,7 +396,7 @@ def _run_worker() -> None:
     worker_commands.serve_under_service_manager(_directory())
 
 
-def _start_with_worker(runtime: Path | None) -> None:
+def _start_with_worker() -> None:
     """Start both services, or restart them unless the worker has a job."""
     if _worker_is_busy():
         print(
@@ -414,23 +405,23 @@ def _start_with_worker(runtime: Path | None) -> None:
         )
         return
     systemctl("stop", WORKER_UNIT_NAME)
-    other_is_running = has_worker(_directory(runtime), environment())
+    other_is_running = has_worker(_directory(), environment())
     try:
-        _start(runtime)
+        _start()
     finally:
         systemctl("start", WORKER_UNIT_NAME)  # also if the peer is late, since systemd retries both
     if other_is_running:
         print("Another worker is running, probably in a terminal. The service takes over when it exits.")
         return
     deadline = time.monotonic() + systemd.START_TIMEOUT_S
-    while worker_commands.query_status(_directory(runtime)) is None:
+    while worker_commands.query_status(_directory()) is None:
         if systemd.has_exited(WORKER_UNIT_NAME) or time.monotonic() >= deadline:
             raise PeerUnreachable(
                 "The worker's service is installed, but has not started. systemd keeps retrying; "
                 f"`journalctl --user -u frogzmq-worker` shows the log.\n{systemd.status(WORKER_UNIT_NAME)}"
             )
         time.sleep(POLL_INTERVAL_S)
-    allowed = describe_allowed(Policy(state_dir(_directory(runtime)), "").settings)
+    allowed = describe_allowed(Policy(state_dir(_directory()), "").settings)
     print(
         f"The worker is running (pid {systemd.main_pid(WORKER_UNIT_NAME)}). Its log: journalctl --user -u "
         f"frogzmq-worker\nMachines that may run any code as this user: {printable(allowed)}"

@@ -18,7 +18,7 @@ import pytest
 from support.cli.commands import frogzmq as frogzmq_command
 
 import frogzmq
-from frogzmq.fabric.config import load_config
+from frogzmq.fabric.config import load_config, rename_former_keys
 from frogzmq.fabric.keys.keys import load, read_token
 from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.workbench.campaign.record import read_record
@@ -51,7 +51,8 @@ def parsed_by_0_1_0() -> dict[str, Any]:
 @pytest.mark.parametrize("name", MODELS)
 def test_user_files_are_parsed_as_before(name: str, parsed_by_0_1_0: dict[str, Any]) -> None:
     parsed = MODELS[name](STORED / name).model_dump(mode="json")
-    assert without_new_keys(parsed_by_0_1_0[name], parsed) == parsed_by_0_1_0[name]
+    expected = rename_former_keys(parsed_by_0_1_0[name]) if name == "peer.toml" else parsed_by_0_1_0[name]
+    assert without_new_keys(expected, parsed) == expected
 
 
 def test_key_known_hosts_and_token_are_read_as_before(

@@ -45,7 +45,7 @@ CHECKED = {
     "integrations/lightning/checks.py": {"devices"},
     "integrations/versions.py": {"supported"},
     "workbench/bench/lab/main.py": {"packages"},
-    "workbench/device_checks/probe.py": {"packages"},
+    "fleet/device_checks/probe.py": {"packages"},
     "workbench/lab/lab.py": {"name"},
     "workbench/lab/main.py": {"lab.manifest.name", "manifest.name"},
 }

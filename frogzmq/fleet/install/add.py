@@ -47,7 +47,7 @@ import os
 import torch
 import torch.distributed as dist
 
-from frogzmq.workbench.device_checks.probe import probe_devices
+from frogzmq.fleet.device_checks.probe import probe_devices
 
 device = torch.accelerator.current_accelerator(check_available=True)
 findings = []
@@ -65,7 +65,6 @@ for finding in findings:
 
 
 def add(
-    runtime: Path | None,
     targets: list[Destination],
     python: str,
     allowed: list[str],
@@ -87,7 +86,7 @@ def add(
     if not python.isprintable():
         raise ConfigError(f"--python {python!r} contains a line break or a control character.")
     hours = None if hours is None else parse_hours(hours)
-    directory = runtime_dir(explicit=runtime)
+    directory = runtime_dir()
     others = [find_allowable(directory, name) for name in allowed]
     guests = [
         {"key": other.key, "name": other.name, "addresses": []} for other in others if not other.is_local
@@ -120,9 +119,9 @@ def add(
         if endpoint:
             for_all(machines, partial(routes.use_address, directory, endpoint))
         for_all(machines, partial(_trust_machine, state_dir(directory), endpoint))
-        for_all(machines, partial(_introduce_self, runtime, guests, hours))
+        for_all(machines, partial(_introduce_self, guests, hours))
     routes.connect(directory, machines)
-    for_all(machines, partial(_test, runtime))
+    for_all(machines, _test)
     if any(machine.worker for machine in machines) and (warning := routes.check_relaying(directory)):
         report(warning)
     return [*local, *machines]
@@ -138,7 +137,7 @@ def _local_if_outdated(directory: Path, stack: ExitStack, report: Callable[[str]
     """Return this machine if its peer has another protocol, so that it could not reach the others."""
     with suppress(PeerUnreachable), PeerQuery(directory) as peer:
         if peer.protocol != PROTOCOL:
-            return [stack.enter_context(closing(Participant.local(directory, report)))]
+            return [stack.enter_context(closing(Participant.local(report)))]
     return []
 
 
@@ -154,10 +153,8 @@ def _remember(state: Path, login: Login, machine: Participant) -> None:
     login.model_copy(update=fields).save(state)
 
 
-def _introduce_self(
-    runtime: Path | None, guests: list[dict[str, Any]], hours: str | None, machine: Participant
-) -> None:
-    directory = runtime_dir(explicit=runtime)
+def _introduce_self(guests: list[dict[str, Any]], hours: str | None, machine: Participant) -> None:
+    directory = runtime_dir()
     me = ensure_persistent_peer(directory)
     if not me.key:
         raise ConfigError(
@@ -182,9 +179,9 @@ def _trust_machine(state: Path, endpoint: str, machine: Participant) -> None:
     trust(state, machine.key, other.name, addresses)
 
 
-def _test(runtime: Path | None, machine: Participant) -> None:
+def _test(machine: Participant) -> None:
     """Ask for the worker's status, and run a test job unless one has passed there without a warning."""
-    directory = runtime_dir(explicit=runtime)
+    directory = runtime_dir()
     worker = machine.worker = _ask_worker(directory, machine)
     login = read_logins(state_dir(directory))[machine.key]
     if login.is_tested:

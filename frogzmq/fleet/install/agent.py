@@ -85,13 +85,12 @@ class Agent:
 
     def __init__(
         self,
-        runtime: Path | None,
         notify: Callable[[str], None],
         installation: Installation | None = None,
         *,
         may_move: bool = False,
     ) -> None:
-        self._daemons = Daemons(runtime)
+        self._daemons = Daemons()
         self._notify = notify
         self._installation = installation
         self._may_move = may_move

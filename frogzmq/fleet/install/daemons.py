@@ -61,17 +61,16 @@ class Launch(BaseModel):
 
 
 class Daemons:
-    """The daemons of the runtime directory ``runtime``, or of the default one."""
+    """The peer and the worker of this process's runtime directory."""
 
-    def __init__(self, runtime: Path | None) -> None:
-        self._runtime = runtime
+    def __init__(self) -> None:
         self.state = state_dir(self.directory)
         self._children: list[subprocess.Popen[bytes]] = []
 
     @property
     def directory(self) -> Path:
         """The runtime directory. The default one depends on the variables that the peer was started with."""
-        return locate_runtime_dir(explicit=self._runtime)[0]
+        return locate_runtime_dir()[0]
 
     def pids(self) -> dict[Role, int]:
         """Return the daemons that are running."""
@@ -119,7 +118,7 @@ class Daemons:
 
     def has_new_gpus(self, env: Mapping[str, str]) -> bool:
         """Return whether the worker cannot use its GPUs, and a restart would fix that or find a new cause."""
-        with suppress(FrogError), open_cluster(self._runtime) as cluster:
+        with suppress(FrogError), open_cluster() as cluster:
             status = cluster.ask(next(machine for machine in cluster.machines if machine.is_local))
             if isinstance(status, WorkerStatus) and (status.devices == [] or status.gpu_problem):
                 if problem := explain_unused_gpus(env):
@@ -160,7 +159,7 @@ class Daemons:
                 self._start(role, launches[role])
 
     def _start(self, role: Role, launch: Launch) -> None:
-        directory = runtime_dir(explicit=self._runtime)
+        directory = runtime_dir()
         log, child = directory / f"{role}.log", None
         if self.is_service(role):
             systemd.systemctl("start", role.unit)

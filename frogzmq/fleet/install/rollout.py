@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from frogzmq.base.platform import signals
@@ -54,10 +53,10 @@ class Participant:
     error: FrogError | None = None
 
     @classmethod
-    def local(cls, runtime: Path | None, report: Callable[[str], None]) -> Participant:
+    def local(cls, report: Callable[[str], None]) -> Participant:
         """Check this machine, on which the build is installed already."""
         machine = cls("this machine", "frogzmq upgrade", report)
-        machine.agent = Agent(runtime, machine.notify)
+        machine.agent = Agent(machine.notify)
         for_all([machine], cls.check)
         return machine
 
@@ -173,7 +172,7 @@ def exit_cleanly_on_signals() -> None:
 def continue_bundle(installation: Installation, options: Options, notify: Callable[[str], None]) -> int:
     """Run the rest of a bundle's program once its build is staged, and return the exit code."""
     exit_cleanly_on_signals()
-    with closing(Agent(None, notify, installation, may_move=options.is_explicit)) as agent:
+    with closing(Agent(notify, installation, may_move=options.is_explicit)) as agent:
         if options.is_remote:
             with ThreadPoolExecutor(1) as executor:  # a signal interrupts only the main thread
                 ssh.serve(lambda request: executor.submit(agent.call, **request).result())

@@ -22,10 +22,10 @@ from frogzmq.fleet.remote.launcher.machines import Absence, Machine
 
 
 def upgrade(
-    runtime: Path | None, names: list[str], timeout_s: float, report: Callable[[str], None], *, now: bool
+    names: list[str], timeout_s: float, report: Callable[[str], None], *, now: bool
 ) -> list[Participant]:
     """Upgrade this machine and those in ``names``, and return what has happened to each."""
-    directory = runtime_dir(explicit=runtime)
+    directory = runtime_dir()
     logins = read_logins(state_dir(directory))
     found = {name: find_login(state_dir(directory), Destination(target=name)) for name in names}
     others = []
@@ -39,14 +39,14 @@ def upgrade(
         machine.notify("Skipped, because it was not added with `frogzmq add`.")
     exit_cleanly_on_signals()
     with ExitStack() as stack:
-        local = stack.enter_context(closing(Participant.local(runtime, report)))
+        local = stack.enter_context(closing(Participant.local(report)))
         for machine in remote:
             stack.enter_context(closing(machine))
             machine.log_in(logins[machine.key], logins[machine.key].python)
         for_all(remote, lambda machine: _check(machine, logins[machine.key], packed))
         _cancel_if_a_check_failed([local, *remote])
         roll_out([local, *remote], timeout_s, now=now)
-    for_all(manual, lambda machine: _explain_manual_upgrade(machine, runtime, packed))
+    for_all(manual, lambda machine: _explain_manual_upgrade(machine, packed))
     return [local, *others]
 
 
@@ -85,13 +85,13 @@ def _cancel_if_a_check_failed(machines: list[Participant]) -> None:
             machine.retry = shell_command(["frogzmq", "upgrade", "--on", names])
 
 
-def _explain_manual_upgrade(machine: Participant, runtime: Path | None, packed: bytes) -> None:
-    with suppress(FrogError), open_cluster(runtime) as cluster:
+def _explain_manual_upgrade(machine: Participant, packed: bytes) -> None:
+    with suppress(FrogError), open_cluster() as cluster:
         answer = cluster.ask(Machine(machine.key, machine.name))
         if not isinstance(answer, Absence) or not answer.is_unreachable:
             machine.result = "It has the same protocol. Its build is unknown without SSH."
             return
-    path = state_dir(runtime_dir(explicit=runtime)) / f"frogzmq-{frogzmq.__version__}.pyz"
+    path = state_dir(runtime_dir()) / f"frogzmq-{frogzmq.__version__}.pyz"
     path.write_bytes(packed)
     machine.retry = f"send its owner {path}, to run there: python3 {path.name}"
     raise ConfigError(

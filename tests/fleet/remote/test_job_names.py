@@ -8,9 +8,11 @@ from support.workers.launches import A, B, status
 
 from frogzmq.cli import run_locally
 from frogzmq.cli.checkpoint.catalog import CheckpointCatalog
+from frogzmq.cli.run_options import JobOptions
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.jobs import derive_job_name, fit_name, validate_job_name
 from frogzmq.fabric.wire.launch import JobState, SweepLine, WorkerStatus
+from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fleet.remote.launcher import teams
 from frogzmq.fleet.remote.launcher.listing import find_job, launch_name, list_jobs, sweep_name
 
@@ -32,11 +34,11 @@ def jobs_on_a_worker(*rows):
 @pytest.fixture
 def local_name(monkeypatch):
     """Return a function that returns the job's name for ``frogzmq run`` without ``--on``."""
-    monkeypatch.setattr(run_locally.launcher, "launch", lambda spec, _: validate_job_name(spec.job))
+    monkeypatch.setattr(run_locally.launcher, "launch", lambda spec: validate_job_name(spec.job))
 
     def run(script, job="", arguments=(), hooks=None):
-        options = run_locally.LocalRun(script, list(arguments), True, job, None, 1, -1, 60.0)
-        return run_locally.run_locally(options, hooks, None)
+        options = JobOptions(module=True, name=job)
+        return run_locally.run_locally(script, list(arguments), options, hooks, RunChoice.DEFAULT, scope="")
 
     return run
 

@@ -28,7 +28,7 @@ def launched(monkeypatch, tmp_path):
 
     def run(line):
         specs = []
-        monkeypatch.setattr(launcher, "launch", lambda spec, _: specs.append(spec) or 0)
+        monkeypatch.setattr(launcher, "launch", lambda spec: specs.append(spec) or 0)
         result = CliRunner().invoke(app, ["run", *line.split()])
         assert result.exit_code == 0, result.output
         return specs[0]
@@ -66,7 +66,7 @@ def test_without_the_options_there_are_no_hooks(launched):
     spec = launched("train.py --team")
     assert (spec.hooks, spec.job, spec.max_nodes) == ("", "train.py", None)
     assert HOOKS_VARIABLE == config.HOOKS_VARIABLE
-    assert HOOKS_VARIABLE not in launcher._rank_environment(spec, None)
+    assert HOOKS_VARIABLE not in launcher._rank_environment(spec)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def completed(spec):
 def test_every_job_has_one_hash_seed_unless_the_user_sets_it(launched, monkeypatch, options, own, expected):
     monkeypatch.setenv("PYTHONHASHSEED", own)
     spec = completed(launched(f"{options} train.py"))
-    assert launcher._rank_environment(spec, None)["PYTHONHASHSEED"] == expected
+    assert launcher._rank_environment(spec)["PYTHONHASHSEED"] == expected
 
 
 @pytest.mark.parametrize(

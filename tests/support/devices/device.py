@@ -84,6 +84,7 @@ class State:
 
 # ---------------------------------------------------------------------------------------------- rules
 _PACKAGE = f"{Path(frogzmq.__file__).parent}{os.sep}"
+_SCRIPTS = (f"{_PACKAGE}workbench", os.path.join(_PACKAGE, "fleet", "device_checks"))  # they act as users
 _TRANSPARENT = (__file__, f"{Path(torch.__file__).parent}{os.sep}")
 # These are not part of a step, or wait once for each call by the script.
 _UNCOUNTED_FILES = ("backend/", "team/state/", "algorithms/replica_sync.py")
@@ -103,7 +104,7 @@ def _frogzmq_callers() -> list[tuple[str, str]]:
     """Return the files and functions of frogzmq on the stack, or none if a script is using the device."""
     codes = [frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())]
     caller = next((code.co_filename for code in codes if not code.co_filename.startswith(_TRANSPARENT)), "")
-    if not caller.startswith(_PACKAGE) or caller.startswith(f"{_PACKAGE}workbench"):
+    if not caller.startswith(_PACKAGE) or caller.startswith(_SCRIPTS):
         return []
     own = [code for code in codes if code.co_filename.startswith(_PACKAGE)]
     return [(Path(code.co_filename).relative_to(_PACKAGE).as_posix(), code.co_name) for code in own]

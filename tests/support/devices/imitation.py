@@ -38,7 +38,7 @@ SEE_THE_GPU = (
     "frogzmq.integrations.transformers.loading",
     "frogzmq.streaming.budgets",
     "frogzmq.backend.tensors.accelerator",
-    "frogzmq.workbench.device_checks",
+    "frogzmq.fleet.device_checks",
 )
 OLD_DRIVER = "CUDA initialization: The NVIDIA driver on your system is too old."
 machine = None

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.client import Client
@@ -30,7 +29,6 @@ WORKER_SURVEY_S = 1.0  # Slower workers are awaited only if no team has the name
 
 
 def stop(
-    directory: Path | None,
     name: str,
     display: Display,
     confirm: Callable[[Job | listing.Sweep, str], None],
@@ -49,7 +47,7 @@ def stop(
         ConfigError: No job or several running ones have the name, or this machine may not stop it.
         DeadlineExceeded: Some members of a team are still in the job after ``timeout_s``.
     """
-    with open_cluster(directory, needed="all") as cluster:
+    with open_cluster(needed="all") as cluster:
         me = cluster.calls.me.peer
         survey = Survey(cluster, cluster.machines)
         runs = cluster.history.runs()
@@ -62,7 +60,7 @@ def stop(
             try:
                 if force:
                     raise TeamNotFound("--force applies only to jobs that were started with --on.")
-                with closing(Client(directory)) as client:
+                with closing(Client()) as client:
                     team = find_team(client, name, lambda: listing.list_jobs(survey.answers()))
                     return (
                         0 if TeamStopper(client, team, display.result).run(timeout_s) else EXIT_CHECK_FAILED

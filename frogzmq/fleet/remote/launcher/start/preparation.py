@@ -68,14 +68,14 @@ class Start(Protocol):
 def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) -> int:
     """Check, ship and start a job or a sweep, and return the command's exit code."""
     plan = None if options.sweep is None else SweepPlan(command, options)
-    records = Records(state_dir(locate_runtime_dir(explicit=options.runtime)[0]))
+    records = Records(state_dir(locate_runtime_dir()[0]))
     root = Path.cwd().resolve()
-    with Store.of_peer(options.runtime) as store, ExitStack() as stack:
+    with Store.of_peer() as store, ExitStack() as stack:
 
         @cache
         def connect() -> Cluster:  # as late as possible, so that a mistake in the command starts no peer
             needed = "all" if options.is_all else options.on
-            return stack.enter_context(open_cluster(options.runtime, persistent=True, needed=needed))
+            return stack.enter_context(open_cluster(persistent=True, needed=needed))
 
         answers: Answers = {}
         awaited_id = ""
