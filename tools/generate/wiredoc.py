@@ -23,7 +23,7 @@ from pydantic.fields import FieldInfo
 
 from frogzmq.fabric.wire import blocks, frames, limits, local, messages
 from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
-from frogzmq.fabric.wire.messages.base import Identity
+from frogzmq.fabric.wire.messages.base import Identity, Packed
 from frogzmq.fabric.wire.messages.groups import GroupOptions, Loss, Member
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatPart
 from frogzmq.fabric.wire.messages.jobs import Participant, RoundParticipant
@@ -44,7 +44,7 @@ frogzmq has two protocols, which share one version number. The [peer-to-peer pro
 over ZeroMQ between machines. The [rank-to-peer protocol](#rank-to-peer) runs over a local socket
 within one machine. These rules apply to both:
 
-- Integers are little-endian, structs have no padding, and JSON is UTF-8.
+- Structs are little-endian and have no padding, and JSON is UTF-8.
 - In JSON, every field is required unless it has a default, numbers must be finite, and bytes are base64.
 - Unknown JSON fields are rejected. The exceptions are `LocalHello` and `LocalWelcome`, so that a different
   protocol version is reported as a version mismatch.
@@ -95,27 +95,23 @@ listener on 127.0.0.1. Each datagram is then preceded by its length as a 32-bit 
 `MAC(n, data)` is HMAC-SHA256 of the text `frogzmq local socket n`, a space and `data`. The key is the text of
 the secret.
 
-Byte 0 of a datagram is its kind. Ranks send kinds below 64, and the peer sends kinds 64 and above. A rank's
+Every datagram has a kind. Ranks send kinds below 64, and the peer sends kinds from 64 to 143. A rank's
 first datagram is `LocalHello`, which carries the protocol version. The peer replies with `LocalWelcome` or
 `Error`.
 
-In **JSON kinds**, byte 1 is 1 if more fragments follow and 0 otherwise. The rest of the datagram is a
-fragment of one JSON object. No other JSON message may be sent between the fragments of one message, but
-binary datagrams may.
+In **JSON kinds**, byte 0 is the kind, and byte 1 is 1 if more fragments follow and 0 otherwise. The rest of
+the datagram is a fragment of one JSON object. No other JSON message may be sent between the fragments of one
+message, but packed datagrams may.
 
-In **binary kinds**, a struct follows the kind byte. In `Post`, the struct is followed by `descriptor_len`
-bytes of descriptor. The `flags` field is a combination of these bits:
+A datagram of a **packed kind** is one MessagePack array, so its byte 0 is at least 144. The array holds the
+kind, and then the fields in the order of their table. The `flags` field is a combination of these bits:
 
 | Flag | Value | Used in | Description |
 |---|---|---|---|
-| `INLINE` | 1 | all kinds with `flags` | The entire payload follows, and any `ready` field equals its size. |
+| `INLINE` | 1 | all kinds with `flags` | `payload` holds the data, and any `ready` field equals its size. |
 | `NODATA` | 2 | `Post`, `Result` | The rank contributes or receives no data. |
 | `FINAL` | 4 | `Result`, `MessageArrived` | The data is complete. Always set with `INLINE` or `NODATA`. |
-| `MAPPED` | 8 | `Result` | The data is in several extents of the arena. |
 | `REUSE` | 16 | `Post` | A broadcast may use sparse chunks. A receiver's data is then its old output. |
-
-With `MAPPED`, the extents follow the struct in order, each as a segment (u16), an offset (u64) and a size
-(u64).
 """
 
 
@@ -173,9 +169,11 @@ def type_text(annotation: Any, metadata: list[Any]) -> str:
             for constraint in (item.metadata if isinstance(item, FieldInfo) else [item])
         ]
         return type_text(args[0], constraints)
-    bounds = ", ".join(text for item in metadata if (text := bound_text(item)))
+    bounds = ", ".join(text for item in metadata for text in bound_texts(item))
     bounds = f" ({bounds})" if bounds else ""
-    if origin is list:
+    if annotation is memoryview:
+        return "bytes"
+    if origin is list or args[1:] == (...,):
         return f"list{bounds} of {type_text(args[0], [])}"
     if origin in (tuple, typing.Union, types.UnionType):
         parts = [type_text(arg, []) for arg in args]
@@ -190,24 +188,33 @@ def type_text(annotation: Any, metadata: list[Any]) -> str:
     return (f"`{annotation.__name__}`" if is_object else annotation.__name__) + bounds
 
 
-def bound_text(item: Any) -> str:
-    """Describe one constraint of a field."""
-    pattern = getattr(item, "pattern", None)
-    if pattern:
-        return f"`{pattern}`"
-    for name, text in (("ge", ">= {}"), ("le", "<= {}"), ("lt", "< {}"), ("max_length", "at most {}")):
+def bound_texts(item: Any) -> Iterator[str]:
+    """Describe the constraints in one item of a field's metadata."""
+    if pattern := getattr(item, "pattern", None):
+        yield f"`{pattern}`"
+    formats = {
+        "ge": ">= {}",
+        "le": "<= {}",
+        "lt": "< {}",
+        "min_length": "at least {}",
+        "max_length": "at most {}",
+    }
+    for name, text in formats.items():
         value = getattr(item, name, None)
-        if value is not None:
-            if isinstance(value, int) and value > 65535 and value & (value - 1) == 0:
-                return text.format(f"2**{value.bit_length() - 1}")
-            return text.format(value)
-    return ""
+        if isinstance(value, int) and value > 65535 and value & (value - 1) == 0:
+            yield text.format(f"2**{value.bit_length() - 1}")
+        elif value == (1 << 63) - 1:
+            yield text.format("2**63 - 1")
+        elif value is not None:
+            yield text.format(value)
 
 
 def fields_of(model: Any) -> dict[str, FieldInfo]:
     if issubclass(model, BaseModel):
         return dict(model.model_fields)
     hints = typing.get_type_hints(model, include_extras=True)
+    if issubclass(model, Packed):
+        return {name: FieldInfo.from_annotation(hints[name]) for name in model.__struct_fields__}
     return {
         name: FieldInfo.from_annotated_attribute(hints[name], value) for name, value in vars(model()).items()
     }
@@ -293,14 +300,9 @@ def rank_part() -> Iterator[str]:
     """Yield the section on the rank-to-peer protocol, ordered by kind number."""
     yield RANK
     for kind, cls in sorted(local.DATAGRAMS.items()):
-        fields = local.packed_fields(cls)
-        if not fields:
-            yield from section(f"{kind} {cls.__name__} (JSON)", cls)
-            yield from model_rows(cls)
-            continue
-        yield from section(f"{kind} {cls.__name__}", cls)
-        rows = [(f"{name}_len" if name == "descriptor" else name, row.code) for name, row in fields.items()]
-        yield from struct_rows([("kind", "B"), *rows], cls.__name__)
+        encoding = "packed" if issubclass(cls, Packed) else "JSON"
+        yield from section(f"{kind} {cls.__name__} ({encoding})", cls)
+        yield from model_rows(cls)
 
 
 def limits_part() -> Iterator[str]:

@@ -26,6 +26,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
+from msgspec import Meta, Struct
 from pydantic import BaseModel, JsonValue
 from pydantic.fields import FieldInfo
 
@@ -114,7 +115,7 @@ def _is_model(cls: type) -> bool:
 
 
 def _is_data(cls: type) -> bool:
-    return _is_model(cls) or issubclass(cls, tuple | Enum) or dataclasses.is_dataclass(cls)
+    return _is_model(cls) or issubclass(cls, tuple | Enum | Struct) or dataclasses.is_dataclass(cls)
 
 
 def find_messages(sources: Mapping[str, str]) -> list[type]:
@@ -213,8 +214,10 @@ class Description:
                 suffix = "" if field.is_required() else f" = {self.value(default)}"
                 yield f".{name}: {self._annotated(field.annotation, [field])}{suffix}"
         else:
+            if issubclass(cls, Struct):
+                yield f": struct(tag={cls.__struct_config__.tag})"
             for index, (name, hint) in enumerate(get_type_hints(cls, include_extras=True).items()):
-                position = f" (field {index})" if issubclass(cls, tuple) else ""
+                position = f" (field {index})" if issubclass(cls, tuple | Struct) else ""
                 optional = " (optional)" if name in getattr(cls, "__optional_keys__", ()) else ""
                 yield f".{name}{position}{optional}: {self.type(hint)}"
 
@@ -270,8 +273,9 @@ def _rules(item: Any) -> dict[str, Any]:
         return {type(item).__name__: True}
     if dataclasses.is_dataclass(item):
         return {field.name: getattr(item, field.name) for field in dataclasses.fields(item)}
-    fields = item._asdict() if isinstance(item, tuple) else vars(item)
-    return {key: value for key, value in fields.items() if key != "error_format"}
+    if isinstance(item, Meta):
+        return dict(item.__rich_repr__())
+    return dict(vars(item))
 
 
 def describe(sources: Mapping[str, str]) -> list[str]:

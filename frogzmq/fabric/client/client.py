@@ -36,6 +36,7 @@ from frogzmq.fabric.runtime.upgrade import is_older_release
 from frogzmq.fabric.wire import local
 from frogzmq.fabric.wire.limits import clip
 from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.collectives import IntranodeDone
 from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
 from frogzmq.fabric.wire.messages.session import Error, LocalBye, LocalWelcome, PeerStopping
 
@@ -230,7 +231,7 @@ class Client(PeerSession):
                     buffer,
                     group.rank,
                     group.order,
-                    lambda seq: send(local.encode_intranode_done(group.handle, seq)),
+                    lambda seq: send(local.encode(IntranodeDone(group.handle, seq))),
                     self.connection.pump,
                 )
         except BaseException as error:

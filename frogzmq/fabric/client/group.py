@@ -33,8 +33,18 @@ from frogzmq.fabric.memory.client import BYTE, Bytes, LeasedBlock
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.blocks import SMALL_BROADCAST_BYTES
 from frogzmq.fabric.wire.frames import MESSAGE_SEQ
-from frogzmq.fabric.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, REUSE
-from frogzmq.fabric.wire.messages.collectives import ExplainReply, Freed, LocalVerified, Result
+from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA, REUSE
+from frogzmq.fabric.wire.messages.collectives import (
+    Consumed,
+    ConsumedWithDigest,
+    Explain,
+    ExplainReply,
+    Freed,
+    LocalVerified,
+    Post,
+    Ready,
+    Result,
+)
 from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalSites
 
 logger = logging.getLogger("frogzmq.client.group")
@@ -498,10 +508,10 @@ class GroupHandle:
         # ready.
         if src is None:
             flags = NODATA | REUSE if op.reuse else NODATA
-            send(local.encode_post(self.handle, op.seq, flags, 0, 0, 0, 0, encoded))
+            send(local.encode(Post(self.handle, op.seq, flags, 0, 0, 0, 0, encoded)))
         elif block is None:
             size = len(src)
-            send(local.encode_post(self.handle, op.seq, INLINE, 0, 0, size, size, encoded, src.tobytes()))
+            send(local.encode(Post(self.handle, op.seq, INLINE, 0, 0, size, size, encoded, src.tobytes())))
         else:
             self._copy_to_arena(op, src, block, own_range)
 
@@ -532,14 +542,14 @@ class GroupHandle:
                 if start == 0:
                     encoded = op.descriptor.encoded
                     send(
-                        local.encode_post(
-                            self.handle, op.seq, flags, block.seg, block.off, size, stop, encoded
+                        local.encode(
+                            Post(self.handle, op.seq, flags, block.seg, block.off, size, stop, encoded)
                         )
                     )
                 elif op.done:
                     return
                 else:
-                    send(local.encode_ready(self.handle, op.seq, stop))
+                    send(local.encode(Ready(self.handle, op.seq, stop)))
         finally:
             client.posted.mark_written(self.handle, op.seq)
 
@@ -567,7 +577,7 @@ class GroupHandle:
         op = self._submitted.get(message.seq)
         if op is None:  # the op has already failed here, together with a later segment of its collective
             if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.keeps_receipts:
-                self.client.connection.send(local.encode_consumed(self.handle, message.seq))
+                self.client.connection.send(local.encode(Consumed(self.handle, message.seq)))
             return
         flags = message.flags
         start_offset = op.taken
@@ -580,15 +590,13 @@ class GroupHandle:
             if flags & INLINE:
                 op.put(np.frombuffer(message.payload, BYTE))
             else:
-                runs = [(message.seg, message.off, message.total)]
-                if flags & MAPPED:
-                    runs = local.decode_extents(message.payload)
+                runs = message.extents or [(message.seg, message.off, message.total)]
                 op.put_runs(self.client.arena, runs, message.ready)
         if self.keeps_receipts:
             self._hash_for_receipt(op, flags, start_offset)
         elif flags & FINAL:
             if not flags & (INLINE | NODATA):
-                self.client.connection.send(local.encode_consumed(self.handle, op.seq))
+                self.client.connection.send(local.encode(Consumed(self.handle, op.seq)))
             self.complete(op, None)
 
     def _hash_for_receipt(self, op: OpHandle, flags: int, start_offset: int) -> None:
@@ -600,7 +608,7 @@ class GroupHandle:
             tally = op.hash_since(start_offset)
             if flags & FINAL:
                 self.client.connection.send(
-                    local.encode_consumed_with_digest(self.handle, op.seq, tally.root())
+                    local.encode(ConsumedWithDigest(self.handle, op.seq, tally.root()))
                 )
         if flags & FINAL and (not self.verify or op.descriptor.kind == OpKind.BARRIER):
             self.complete(op, None)
@@ -677,7 +685,7 @@ class GroupHandle:
         if request is None and self._is_known_to_peer(op):
             self._explain_requests[op.seq] = op, now
             try:
-                self.client.connection.send(local.encode_explain(self.handle, op.seq))
+                self.client.connection.send(local.encode(Explain(self.handle, op.seq)))
             except FrogError:
                 return
         elif request is None or now - request[1] >= EXPLAIN_TIMEOUT_S:

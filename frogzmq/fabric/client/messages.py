@@ -18,6 +18,13 @@ from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.frames import message_seq
 from frogzmq.fabric.wire.messages import point_to_point
 from frogzmq.fabric.wire.messages.base import FINAL, INLINE
+from frogzmq.fabric.wire.messages.point_to_point import (
+    InlineMessagesRead,
+    MessageBytes,
+    MessageConsumed,
+    ReceiveMessage,
+    SendMessage,
+)
 
 # A message is sent eagerly if its payload is submitted before the receiver has posted a matching recv.
 MAX_EAGER_BYTES = 256 << 20  # per group, for large messages in the arena
@@ -146,7 +153,7 @@ class RankMessages:
                     message.src = data
                     self._announced[dst, n] = message
             flags, payload = (INLINE, data.tobytes()) if inline else (0, b"")
-            self._send(local.encode_send_message(self.handle, n, flags, dst, tag, size, dtype, payload))
+            self._send(local.encode(SendMessage(self.handle, n, flags, dst, tag, size, dtype, payload)))
         if inline:
             message.done = True  # no other thread has this handle yet
         else:
@@ -186,7 +193,7 @@ class RankMessages:
                 message.seq = message_seq(self.group.rank, n)
                 self._receiving[n] = message
             source = point_to_point.ANY_SOURCE if src == ANY_RANK else src
-            self._send(local.encode_receive_message(self.handle, n, source, tag, size, dtype))
+            self._send(local.encode(ReceiveMessage(self.handle, n, source, tag, size, dtype)))
         return message
 
     def _check_usable(self) -> None:
@@ -252,8 +259,10 @@ class RankMessages:
             self._copy_to_arena(message, data, block)
         else:
             self._send(
-                local.encode_message_bytes(
-                    self.handle, message.n, INLINE, message.rank, 0, 0, message.size, data.tobytes()
+                local.encode(
+                    MessageBytes(
+                        self.handle, message.n, INLINE, message.rank, 0, 0, message.size, data.tobytes()
+                    )
                 )
             )
             self.group.complete(message, None)
@@ -292,7 +301,7 @@ class RankMessages:
                     return
                 stop = min(start + COPY_STEP_BYTES, size)
                 np.copyto(view[start:stop], data[start:stop])
-                self._send(local.encode_message_bytes(self.handle, n, 0, dst, block.seg, block.off, stop))
+                self._send(local.encode(MessageBytes(self.handle, n, 0, dst, block.seg, block.off, stop)))
         finally:
             with self._lock:
                 self._writing.pop((dst, n), None)
@@ -356,9 +365,9 @@ class RankMessages:
             self._inline_received += 1
             if self._inline_received - self._inline_acked >= ACK_BATCH_SIZE:
                 self._inline_acked = self._inline_received
-                self._send(local.encode_inline_messages_read(self.handle, self._inline_received))
+                self._send(local.encode(InlineMessagesRead(self.handle, self._inline_received)))
         elif flags & FINAL:
-            self._send(local.encode_message_consumed(self.handle, notice.n))
+            self._send(local.encode(MessageConsumed(self.handle, notice.n)))
         if message is not None and (error is not None or flags & FINAL):
             self._complete_receive(message, error)
 

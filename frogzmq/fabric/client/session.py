@@ -18,7 +18,7 @@ from frogzmq.fabric.client.connection import PeerConnection
 from frogzmq.fabric.client.handles import PendingReply, copy_error
 from frogzmq.fabric.memory.client import ArenaMap, BlocksInUse, LeasePool
 from frogzmq.fabric.wire import limits, local
-from frogzmq.fabric.wire.messages.collectives import ExplainReply, Freed
+from frogzmq.fabric.wire.messages.collectives import Explain, ExplainReply, Freed
 from frogzmq.fabric.wire.messages.groups import Leave
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
 from frogzmq.fabric.wire.messages.point_to_point import MessageDone
@@ -122,7 +122,7 @@ class PeerSession:
         reply = PendingReply()
         with self.lock:
             self._pending_explains.setdefault((handle, seq), []).append(reply)
-        self.connection.send(local.encode_explain(handle, seq))
+        self.connection.send(local.encode(Explain(handle, seq)))
         self.connection.wait_for(reply, time.monotonic() + timeout_s)
         return reply.value if isinstance(reply.value, ExplainReply) else None
 

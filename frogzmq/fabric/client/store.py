@@ -31,6 +31,7 @@ from frogzmq.fabric.wire.content import ChunkRef, ContentKind, ContentManifest, 
 from frogzmq.fabric.wire.messages.store import (
     CatalogPage,
     CatalogRequest,
+    ChunkConsumed,
     FetchChunks,
     FetchContent,
     FetchDone,
@@ -39,6 +40,7 @@ from frogzmq.fabric.wire.messages.store import (
     OfferAccepted,
     OfferChunks,
     OfferedChunkRequest,
+    OfferedFragment,
     RefreshStore,
     StoreRefreshed,
 )
@@ -112,7 +114,7 @@ class Offer(Closable):
             logger.exception("Cannot read the offered chunk %s.", digest.hex()[:12])
             data, dtype = memoryview(b""), ""
         for offset, part in local.split_chunk(data):
-            self._connection.send(local.encode_offered_fragment(digest, len(data), offset, dtype, part))
+            self._connection.send(local.encode(OfferedFragment(digest, len(data), offset, dtype, part)))
 
 
 class StoreClient(Closable):
@@ -397,7 +399,7 @@ class StoreClient(Closable):
             for message in self._messages(connection, request.stall_timeout_s, cancel):
                 if isinstance(message, FetchedFragment) and (data := assembler.feed(message)):
                     on_chunk(message.digest.hex(), data)
-                    connection.send(local.encode_chunk_consumed(len(data)))
+                    connection.send(local.encode(ChunkConsumed(len(data))))
         assert isinstance(message, FetchDone)
         return message
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from functools import lru_cache
 from math import prod
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
 
 from frogzmq.base.types import SEGMENTED, SPLIT, Descriptor, OpKind, ReduceOp
 from frogzmq.errors import WireError
@@ -12,6 +15,20 @@ from frogzmq.fabric.wire import limits
 
 #: Thousands of descriptors up to this size are cached, but only 32 longer ones.
 SMALL_DESCRIPTOR_BYTES = 1024
+
+_Count = Annotated[int, Meta(ge=0)]
+
+
+class _Fields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The JSON array that ``Descriptor.encoded`` writes."""
+
+    kind: OpKind
+    reduce: ReduceOp
+    dtype: str
+    shape: Annotated[tuple[_Count, ...], Meta(max_length=limits.DIMS)]
+    root: Annotated[int, Meta(ge=-1, lt=limits.RANKS)]
+    splits: tuple[_Count, ...] = ()
+    segment: tuple[_Count, Annotated[int, Meta(ge=1)]] | None = None
 
 
 def decode_descriptor(encoded: bytes) -> Descriptor:
@@ -23,23 +40,10 @@ def _decode(encoded: bytes) -> Descriptor:
     if len(encoded) > limits.DESCRIPTOR_BYTES:
         raise WireError(f"The descriptor has {len(encoded)} bytes; the limit is {limits.DESCRIPTOR_BYTES}.")
     try:
-        kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
-        # The splits and the segment are optional and default to empty. Any further field fails this
-        # unpacking.
-        splits, segment = [*rest, [], []][: max(2, len(rest))]
-        if not isinstance(dtype, str) or not all(map(_is_size_list, (shape, splits, segment))):
-            raise WireError("The descriptor's fields have the wrong types.")
-        if type(root) is not int or len(shape) > limits.DIMS:
-            raise WireError(f"A descriptor must have an integer root and at most {limits.DIMS} dimensions.")
-        if not -1 <= root < limits.RANKS:
-            raise WireError(f"The descriptor has root rank {root}; expected -1 to {limits.RANKS - 1}.")
-        descriptor = Descriptor(
-            OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _parse_segment(segment)
-        )
+        *fields, segment = msgspec.structs.astuple(msgspec.json.decode(encoded, type=_Fields))
+        descriptor = Descriptor(*fields, segment or ())
         _check_consistency(descriptor)
-    except WireError:
-        raise
-    except (ValueError, TypeError, RecursionError) as error:
+    except (msgspec.DecodeError, ValueError) as error:
         raise WireError(f"The descriptor is malformed: {error}") from None
     if descriptor.encoded != encoded:
         raise WireError("The descriptor is not in canonical form.")
@@ -63,16 +67,6 @@ def _check_consistency(descriptor: Descriptor) -> None:
         raise WireError(f"The splits of {descriptor.describe()} are invalid for its kind or shape.")
     if segment and (kind not in SEGMENTED or sum(segment) > numel):
         raise WireError(f"The segment of {descriptor.describe()} is invalid for its kind or shape.")
-
-
-def _parse_segment(value: list[int]) -> tuple[int, int] | tuple[()]:
-    if len(value) not in (0, 2) or (value and not value[1]):
-        raise WireError(f"A descriptor's segment must be a start index and a nonzero count, not {value}.")
-    return (value[0], value[1]) if value else ()
-
-
-def _is_size_list(value: object) -> bool:
-    return isinstance(value, list) and all(type(n) is int and n >= 0 for n in value)
 
 
 _decode_small = lru_cache(maxsize=4096)(_decode)

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Sequence
 from enum import IntEnum
 from functools import lru_cache
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from blake3 import blake3
 from pydantic import BaseModel, ValidationError
@@ -46,6 +46,7 @@ from frogzmq.fabric.wire.messages.base import CONTROL, Message
 MAGIC = b"FZ"
 CHUNK_KIND = 32
 Buffer: TypeAlias = bytes | memoryview
+ModelT = TypeVar("ModelT", bound=BaseModel)
 
 CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
     ("magic", "2s"),
@@ -74,7 +75,7 @@ CHUNK_ID_SLICE = slice(4, struct.calcsize("<2sBB16sQBBHI"))  #: The header bytes
 
 _HEADS: dict[int, bytes] = {cls.KIND: MAGIC + bytes((PROTOCOL, cls.KIND)) for cls in CONTROL}
 CHUNK_HEAD = MAGIC + bytes((PROTOCOL, CHUNK_KIND))  #: The prefix of every chunk's first frame.
-_MODELS: dict[int, type[BaseModel]] = {cls.KIND: cls for cls in CONTROL}
+_MODELS = {cls.KIND: cls for cls in CONTROL}
 _ROLES = (Role.PART, Role.RESULT, Role.MESSAGE, Role.STORE)
 _SEQ_END = 1 << 63
 _new = tuple.__new__  #: Bypasses the named tuple constructor, which costs as much as the rest of the decoder.
@@ -173,7 +174,7 @@ def decode(frames: Sequence[Buffer]) -> Message | ChunkFrame:
     size = len(frames[0])
     if size > limits.CONTROL_BYTES:
         raise WireError(f"{model.__name__} has {size} bytes; the limit is {limits.CONTROL_BYTES}.")
-    return cast(Message, parse_json(model, bytes(frames[0][limits.HEAD_BYTES :])))
+    return parse_json(model, bytes(frames[0][limits.HEAD_BYTES :]))
 
 
 def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
@@ -227,7 +228,7 @@ def decode_payload(head: bytes, payload: Buffer) -> memoryview | SparseChunk:
     return memoryview(_decode_chunk((head, payload)).payload)
 
 
-def parse_json(model: type[BaseModel], body: bytes) -> BaseModel:
+def parse_json(model: type[ModelT], body: bytes | bytearray) -> ModelT:
     """Validate JSON against ``model``. The ``WireError`` names the model and the first invalid field."""
     try:
         return model.__pydantic_validator__.validate_json(body)  # type: ignore[no-any-return]

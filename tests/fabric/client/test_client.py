@@ -41,7 +41,7 @@ from frogzmq.fabric.core.collectives.group import MAX_WINDOWS_AHEAD
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire import local as w
 from frogzmq.fabric.wire.limits import OPS_IN_FLIGHT
-from frogzmq.fabric.wire.messages.collectives import Consumed, Post, Ready
+from frogzmq.fabric.wire.messages.collectives import Consumed, Freed, Post, Ready
 from frogzmq.fabric.wire.messages.groups import Leave, LocalNote, LocalSites
 from frogzmq.fabric.wire.messages.session import LocalBye
 
@@ -565,10 +565,10 @@ def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader(tm
 
     def on_message(_: object) -> None:
         connection.close(PeerUnreachable("closed"))
-        connection.send(w.encode_consumed(1, 1))
+        connection.send(w.encode(Consumed(1, 1)))
 
     connection = PeerConnection(client_socket, on_message, lambda now: None, lost.append, lambda now: None)
-    peer_socket.send(w.encode_freed(1, 1))
+    peer_socket.send(w.encode(Freed(1, 1)))
     assert polling.wait_for(client_socket.fileno(), polling.READ, DEADLINE_S)
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.wire.wire_samples import decode_datagram as decode
 
 from frogzmq.errors import StoreFull
 from frogzmq.fabric.memory.client import (
@@ -14,7 +15,6 @@ from frogzmq.fabric.memory.client import (
     LeasePool,
     block_size,
 )
-from frogzmq.fabric.wire.local import decode
 from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, ReleaseLease
 
 

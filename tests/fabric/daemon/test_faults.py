@@ -17,9 +17,9 @@ from support.peers.processes import INTERNAL_ERROR_TEXT, Fleet, PeerProcess
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.fabric.wire import local as ranks
 from frogzmq.fabric.wire.messages import PROTOCOL
-from frogzmq.fabric.wire.messages.collectives import Result
+from frogzmq.fabric.wire.messages.collectives import Explain, Post, Result
 from frogzmq.fabric.wire.messages.groups import Failed, LocalJoined
-from frogzmq.fabric.wire.messages.session import Error, LeaseReply, LocalHello, LocalWelcome
+from frogzmq.fabric.wire.messages.session import Error, Lease, LeaseReply, LocalHello, LocalWelcome
 
 pytestmark = pytest.mark.integration
 
@@ -80,11 +80,11 @@ def post(local: Local, seq: int, count: int) -> None:
     if len(data) <= 32 << 10:
         local.post(seq, sum_descriptor(count), data)
         return
-    local.send(ranks.encode_lease(seq, len(data)))
+    local.send(ranks.encode(Lease(seq, len(data))))
     lease = local.expect(LeaseReply)
     local.send(
-        ranks.encode_post(
-            1, seq, 0, lease.seg, lease.off, len(data), len(data), sum_descriptor(count).encoded
+        ranks.encode(
+            Post(1, seq, 0, lease.seg, lease.off, len(data), len(data), sum_descriptor(count).encoded)
         )
     )
 
@@ -147,7 +147,7 @@ def test_client_whose_request_triggers_a_bug_is_disconnected_with_the_reason(fle
     peer = fleet.start(before=BUGS, has_injected_bugs=True)
     a, b = form_group([peer, peer], "bb" * 16)
     bystanders = form_group([peer, peer], "aa" * 16)
-    a.send(ranks.encode_explain(1, 1))
+    a.send(ranks.encode(Explain(1, 1)))
     assert a.expect(Failed).code == "InternalError"
     assert a.expect(Error).code == "InternalError"
     assert a.read_until_closed()

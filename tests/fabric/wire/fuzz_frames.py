@@ -26,10 +26,11 @@ if __name__ == "__main__":
         with atheris.instrument_imports(include=["frogzmq"]):
             importlib.import_module("frogzmq.fabric.wire.local")
 
-from support.wire.wire_samples import VECTORS, encode_datagrams
+from support.wire.wire_samples import VECTORS, decode_datagram, encode_datagrams
 
 from frogzmq.errors import WireError
-from frogzmq.fabric.wire import frames, local
+from frogzmq.fabric.wire import frames
+from frogzmq.fabric.wire.messages.base import Packed
 
 LOCAL = 0
 PEER = 1
@@ -75,11 +76,12 @@ def check(data: bytes) -> bool:
 
 
 def _check_datagram(body: bytes) -> bool:
-    message = local.decode(body)
+    message = decode_datagram(body)
+    if message is None:  # a fragment
+        return False
     encoded = encode_datagrams(message)
-    if isinstance(message, tuple):
-        assert encoded == [body]
-        assert local.Assembler().feed(body) == message
+    if isinstance(message, Packed):
+        assert decode_datagram(encoded[0]) == message
     return True
 
 

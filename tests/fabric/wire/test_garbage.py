@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.wire import wire_strategies as ws
-from support.wire.wire_samples import encode_datagrams
+from support.wire.wire_samples import decode_datagram, encode_datagrams
 
 from frogzmq.errors import WireError
 from frogzmq.fabric.wire import frames, local
 from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.messages import PROTOCOL
-from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.base import Message, Packed
 from frogzmq.fabric.wire.messages.monitoring import Peek
 
 FUZZ = Path(__file__).with_name("fuzz_frames.py")
@@ -62,11 +62,11 @@ def check_frames(parts: list[bytes]) -> None:
 
 def check_datagram(datagram: bytes) -> None:
     try:
-        message = local.decode(datagram)
+        message = decode_datagram(datagram)
     except WireError:
         return
-    if isinstance(message, tuple):
-        assert encode_datagrams(message) == [datagram], "each message must have exactly one encoding"
+    if isinstance(message, Packed):
+        assert decode_datagram(encode_datagrams(message)[0]) == message
 
 
 @given(st.lists(st.binary(max_size=200), max_size=4))
@@ -98,7 +98,7 @@ def test_mutated_chunks(
     check_frames([apply_edits(frames.encode_chunk(chunk[0]), first), apply_edits(chunk[1], second)])
 
 
-@given(st.integers(0, 80), st.binary(max_size=200))
+@given(st.integers(0, 255), st.binary(max_size=200))
 def test_random_datagrams(kind: int, rest: bytes) -> None:
     check_datagram(bytes([kind]) + rest)
     check_datagram(rest)

@@ -2,32 +2,50 @@
 
 from __future__ import annotations
 
-import struct
 import tracemalloc
+from contextlib import suppress
 
+import numpy as np
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 from support.wire import wire_strategies as ws
-from support.wire.wire_samples import DESCRIPTOR, LOCAL_MESSAGES, PAYLOAD, encode_datagrams
+from support.wire.wire_samples import DESCRIPTOR, LOCAL_MESSAGES, PAYLOAD, decode_datagram, encode_datagrams
 
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.messages import PROTOCOL, base
-from frogzmq.fabric.wire.messages.collectives import Freed, Post, Result
+from frogzmq.fabric.wire.messages.collectives import (
+    Consumed,
+    ConsumedWithDigest,
+    Explain,
+    Freed,
+    Post,
+    Ready,
+    Result,
+)
 from frogzmq.fabric.wire.messages.groups import JoinGroup, LocalJoin, LocalJoined
 from frogzmq.fabric.wire.messages.monitoring import PeekReply
-from frogzmq.fabric.wire.messages.point_to_point import ANY_SOURCE
-from frogzmq.fabric.wire.messages.session import LocalHello, LocalWelcome
+from frogzmq.fabric.wire.messages.point_to_point import (
+    ANY_SOURCE,
+    MessageArrived,
+    MessageBytes,
+    MessageConsumed,
+    MessageDone,
+    ReceiveMessage,
+    SendMessage,
+)
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, LocalHello, LocalWelcome, ReleaseLease
+from frogzmq.fabric.wire.messages.store import FetchedFragment, OfferedFragment
 
 SIZE = len(PAYLOAD)
 INLINE = base.INLINE
 NODATA = base.NODATA
 FINAL = base.FINAL
-MAPPED = base.MAPPED
-EXTENT = local.encode_extents([(0, 4096, 5)])
+EXTENT = ((0, 4096, 5),)
 TOO_LARGE = limits.TENSOR_BYTES + 1
 OUT_OF_RANGE = 1 << 63
+MALFORMED = "packed datagram is malformed"
+DISAGREE = "fields of a datagram do not agree"
 
 
 @given(ws.BINARIES)
@@ -35,7 +53,7 @@ def test_binary_round_trip(message: local.Datagram) -> None:
     [datagram] = encode_datagrams(message)
     assert len(datagram) <= limits.DATAGRAM_BYTES
     for buffer in (datagram, bytearray(datagram), memoryview(datagram)):
-        decoded = local.decode(buffer)
+        decoded = decode_datagram(buffer)
         assert decoded == message
         assert type(decoded) is type(message)
 
@@ -52,41 +70,36 @@ def test_json_round_trip(message: local.Json) -> None:
 
 
 def test_inline_payload_is_a_view_of_the_datagram() -> None:
-    datagram = bytearray(local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR, PAYLOAD))
-    post = local.decode(datagram)
+    datagram = bytearray(local.encode(Post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR, PAYLOAD)))
+    post = decode_datagram(datagram)
     assert isinstance(post, Post)
     datagram[-1] ^= 0xFF
     assert post.payload[-1] == PAYLOAD[-1] ^ 0xFF
 
 
-def test_header_and_payload_can_be_encoded_separately() -> None:
-    assert local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR) + PAYLOAD == local.encode_post(
-        1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR, PAYLOAD
-    )
-    assert local.encode_result(1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE) + PAYLOAD == local.encode_result(
-        1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE, PAYLOAD
-    )
+def test_numpy_integers_are_encoded_as_integers() -> None:
+    assert local.encode(Freed(np.int32(1), np.int64(2))) == local.encode(Freed(1, 2))
 
 
-def test_mapped_result_carries_its_extents_as_payload() -> None:
-    extents = [(seg, seg << 40, seg) for seg in range(limits.RESULT_EXTENTS)]
-    total = sum(range(limits.RESULT_EXTENTS))
-    for flags, ready in ((MAPPED | FINAL, total), (MAPPED, 7)):
-        datagram = local.encode_result(1, 1, flags, 0, 0, ready, total, local.encode_extents(extents))
-        assert len(datagram) <= limits.DATAGRAM_BYTES
-        result = local.decode(datagram)
-        assert isinstance(result, Result)
-        assert (result.ready, local.decode_extents(result.payload)) == (ready, extents)
+def test_result_with_the_most_extents_fits_in_a_datagram() -> None:
+    extents = ((65535, OUT_OF_RANGE - 1, 1 << 33),) * limits.RESULT_EXTENTS
+    total = limits.RESULT_EXTENTS << 33
+    for flags, ready in ((FINAL, total), (0, 7)):
+        result = Result(1, 1, flags, 0, 0, ready, total, extents=extents)
+        assert decode_datagram(local.encode(result)) == result
 
 
 def test_largest_post_and_result_fit_in_a_datagram() -> None:
     size = limits.INLINE_BYTES
     descriptor_bytes = limits.POST_BODY_BYTES - size
-    post = local.encode_post(1, 1, INLINE, 0, 0, size, size, bytes(descriptor_bytes), bytes(size))
-    result = local.encode_result(1, 1, INLINE | FINAL, 0, 0, size, size, bytes(size))
+    handle, number = (1 << 32) - 1, OUT_OF_RANGE - 1
+    post = local.encode(
+        Post(handle, number, INLINE, 65535, number, size, size, bytes(descriptor_bytes), bytes(size))
+    )
+    result = local.encode(Result(handle, number, INLINE | FINAL, 65535, number, size, size, bytes(size)))
     assert max(len(post), len(result)) <= limits.DATAGRAM_BYTES
-    assert local.decode(post)
-    assert local.decode(result)
+    assert decode_datagram(post)
+    assert decode_datagram(result)
 
 
 @pytest.mark.parametrize(
@@ -94,106 +107,77 @@ def test_largest_post_and_result_fit_in_a_datagram() -> None:
     [
         (b"", "datagram has 0 bytes"),
         (bytes(limits.DATAGRAM_BYTES + 1), "expected 1 to 65536"),
-        (b"\x00", "datagram has unknown kind 0"),
-        (b"\xff\x00{}", "datagram has unknown kind 255"),
-        (b"\x04", "kind 4 has 1 bytes, but its struct has 42"),
-        (local.encode_ready(1, 1, 1) + b"x", "kind 5 has 22 bytes, but its struct has 21"),
-        (local.encode_ready(1, 0, 1), "Ready of op 0"),
-        (local.encode_ready(1, OUT_OF_RANGE, 1), "Ready of op"),
-        (local.encode_ready(1, 1, TOO_LARGE), "sizes at most"),
-        (local.encode_consumed(1, 0), "Consumed of op 0"),
-        (local.encode_freed(1, OUT_OF_RANGE), "Freed of op"),
-        (local.encode_explain(1, 0), "Explain of op 0"),
-        (local.encode_lease(1, TOO_LARGE), "Lease of"),
-        (local.encode_lease_reply(1, 0, 0, TOO_LARGE), f"LeaseReply at 0 of {TOO_LARGE} bytes"),
-        (local.encode_lease_reply(1, 0, OUT_OF_RANGE, 1), f"LeaseReply at {OUT_OF_RANGE}"),
-        (local.encode_release_lease(0, OUT_OF_RANGE), "ReleaseLease at"),
-        (local.encode_post(1, 0, 0, 0, 0, 1, 1, DESCRIPTOR), "Post of operation 0"),
-        (local.encode_post(1, 1, 0, 0, 0, TOO_LARGE, 1, DESCRIPTOR), "sizes at most"),
-        (local.encode_post(1, 1, 0, 0, OUT_OF_RANGE, 1, 1, DESCRIPTOR), "offsets below"),
-        (local.encode_post(1, 1, 0, 0, 0, 1, 2, DESCRIPTOR), "2 of 1 bytes ready"),
-        (local.encode_post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR, b"x"), "flags 0 and 1 bytes"),
-        (local.encode_post(1, 1, NODATA, 0, 0, 1, 1, DESCRIPTOR, b"x"), "flags 2 and 1 bytes"),
-        (local.encode_post(1, 1, INLINE | NODATA, 0, 0, 0, 0, DESCRIPTOR), "flags 3"),
-        (local.encode_post(1, 1, 8, 0, 0, 0, 0, DESCRIPTOR), "flags 8"),
-        (
-            local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR),
-            "inline Post declares 32 of 32 bytes ready and carries 0",
-        ),
-        (
-            local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE - 1, DESCRIPTOR, PAYLOAD),
-            "inline Post declares 31 of 32",
-        ),
-        (local.encode_post(1, 1, INLINE, 0, 0, 40000, 40000, DESCRIPTOR, bytes(40000)), "at most 32768"),
-        (local.encode_post(1, 1, 0, 0, 0, 1, 1, bytes((48 << 10) + 1)), "descriptor length of 49153"),
-        (local.encode_post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR)[:-1], "descriptor length of 29 in 70 bytes"),
-        (local.encode_result(1, 0, FINAL, 0, 0, 1, 1), "Result of operation 0"),
-        (local.encode_result(1, 1, FINAL, 0, 0, 1, 2), "flags 4, 1 of 2 bytes ready"),
-        (local.encode_result(1, 1, 0, 0, 0, 3, 2), "3 of 2 bytes ready"),
-        (local.encode_result(1, 1, 0, 0, 0, 1, TOO_LARGE), "sizes at most"),
-        (local.encode_result(1, 1, INLINE, 0, 0, SIZE, SIZE, PAYLOAD), "flags 1"),
-        (
-            local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 5, 5, EXTENT + EXTENT[1:]),
-            "extent list of 35 bytes",
-        ),
-        (
-            local.encode_result(1, 1, MAPPED, 0, 0, 5, 5 * 1025, EXTENT * 1025),
-            "at most 1024 entries of 18 bytes",
-        ),
-        (local.encode_result(1, 1, MAPPED, 0, 0, 5, 9, EXTENT * 2), "invalid extents for its 9 bytes"),
-        (local.encode_result(1, 1, MAPPED, 0, 0, 1, 1), "invalid extents for its 1 bytes"),
-        (
-            local.encode_result(1, 1, MAPPED, 0, 0, 1, 1, local.encode_extents([(0, OUT_OF_RANGE, 1)])),
-            "sizes add up",
-        ),
-        (
-            local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 4, 5, EXTENT),
-            "final Result of operation 1 has only 4 of 5",
-        ),
-        (local.encode_result(1, 1, MAPPED | INLINE | FINAL, 0, 0, 5, 5, EXTENT), "flags 13"),
-        (local.encode_result(1, 1, NODATA, 0, 0, 0, 0), "flags 2"),
-        (local.encode_result(1, 1, INLINE | NODATA | FINAL, 0, 0, 0, 0), "flags 7"),
-        (
-            local.encode_result(1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE, PAYLOAD[1:]),
-            "32 of 32 bytes ready and carries 31",
-        ),
-        (local.encode_result(1, 1, FINAL, 0, 0, 1, 1, b"x"), "1 trailing bytes"),
-        (local.encode_send_message(1, 0, 0, 1, 0, 1, "int8"), "SendMessage 0 of 1 bytes"),
-        (local.encode_send_message(1, 1, 0, 1, 0, TOO_LARGE, "int8"), "sizes at most"),
-        (local.encode_send_message(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8"), "message numbers 1 to"),
-        (local.encode_send_message(1, 1, 2, 1, 0, 1, "int8"), "SendMessage is invalid: it has flags 2"),
-        (local.encode_send_message(1, 1, 0, ANY_SOURCE, 0, 1, "int8"), "destination 65535"),
-        (
-            local.encode_send_message(1, 1, INLINE, 1, 0, SIZE, "int8", PAYLOAD[1:]),
-            "declares 32 bytes and carries 31",
-        ),
-        (
-            local.encode_send_message(1, 1, 0, 1, 0, SIZE, "int8", PAYLOAD),
-            "(flags 0) but has 32 trailing bytes",
-        ),
-        (local.encode_send_message(1, 1, INLINE, 1, 0, 40000, "int8", bytes(40000)), "at most 32768"),
-        (local.encode_send_message(1, 1, 0, 1, 0, 1, "int8").replace(b"int8", b"\xff\xfe--"), "is not ASCII"),
-        (local.encode_message_bytes(1, 1, 4, 1, 0, 0, 1), "MessageBytes has invalid flags 4"),
-        (local.encode_message_bytes(1, 1, 0, 1, 0, OUT_OF_RANGE, 1), f"MessageBytes 1 at {OUT_OF_RANGE}"),
-        (local.encode_receive_message(1, 0, 1, 0, 1, "int8"), "ReceiveMessage 0"),
-        (
-            local.encode_message_arrived(1, 1, 0, 1, 0, 0, 3, 2),
-            "MessageArrived is invalid: flags 0 with 3 of 2",
-        ),
-        (
-            local.encode_message_arrived(1, 1, FINAL, 1, 0, 0, 1, 2),
-            "MessageArrived is invalid: flags 4 with 1 of 2",
-        ),
-        (
-            local.encode_message_arrived(1, 1, INLINE, 1, 0, 0, SIZE, SIZE, PAYLOAD),
-            "MessageArrived is invalid: flags 1",
-        ),
-        (local.encode_message_consumed(1, 0), "MessageConsumed 0"),
-        (local.encode_message_done(1, 0, 3), "MessageDone 0"),
-        (local.encode_message_bytes_request(1, 1, 3) + b"x", "kind 85 has 16 bytes, but its struct has 15"),
+        (b"\x00", "unexpected kind 0"),
+        (b"\x04\x00{}", "unexpected kind 4"),
+        (b"\xff\x00{}", MALFORMED),
+        (b"\x91\x04", MALFORMED),
+        (b"\x91\x0a", "Invalid value 10"),
+        (b"\x94\x06\x01\x01\x01", "at most length"),
+        (local.encode(Ready(1, 1, 1)) + b"x", "trailing"),
+        (local.encode(Ready(1, 0, 1)), ">= 1 - at `$[2]`"),
+        (local.encode(Ready(1, OUT_OF_RANGE, 1)), "at `$[2]`"),
+        (local.encode(Ready(1, 1, TOO_LARGE)), f"<= {limits.TENSOR_BYTES} - at `$[3]`"),
+        (local.encode(Ready(-1, 1, 1)), "at `$[1]`"),
+        (local.encode(Ready(1 << 32, 1, 1)), "at `$[1]`"),
+        (local.encode(Consumed(1, 0)), "at `$[2]`"),
+        (local.encode(ConsumedWithDigest(1, 1, bytes(31))), "at `$[3]`"),
+        (local.encode(Freed(1, OUT_OF_RANGE)), "at `$[2]`"),
+        (local.encode(Explain(1, 0)), "at `$[2]`"),
+        (local.encode(Lease(1, TOO_LARGE)), "at `$[2]`"),
+        (local.encode(Lease(1, -1)), "at `$[2]`"),
+        (local.encode(LeaseReply(1, 0, 0, TOO_LARGE)), "at `$[4]`"),
+        (local.encode(LeaseReply(1, 0, OUT_OF_RANGE, 1)), "at `$[3]`"),
+        (local.encode(ReleaseLease(0, OUT_OF_RANGE)), "at `$[2]`"),
+        (local.encode(Post(1, 0, 0, 0, 0, 1, 1, DESCRIPTOR)), "at `$[2]`"),
+        (local.encode(Post(1, 1, 0, 0, 0, TOO_LARGE, 1, DESCRIPTOR)), "at `$[6]`"),
+        (local.encode(Post(1, 1, 0, 0, OUT_OF_RANGE, 1, 1, DESCRIPTOR)), "at `$[5]`"),
+        (local.encode(Post(1, 1, 0, 0, 0, 1, 2, DESCRIPTOR)), "nbytes=1, ready=2"),
+        (local.encode(Post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR, b"x")), DISAGREE),
+        (local.encode(Post(1, 1, NODATA, 0, 0, 1, 1, DESCRIPTOR, b"x")), DISAGREE),
+        (local.encode(Post(1, 1, INLINE | NODATA, 0, 0, 0, 0, DESCRIPTOR)), "flags=3"),
+        (local.encode(Post(1, 1, 8, 0, 0, 0, 0, DESCRIPTOR)), "flags=8"),
+        (local.encode(Post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR)), DISAGREE),
+        (local.encode(Post(1, 1, INLINE, 0, 0, SIZE, SIZE - 1, DESCRIPTOR, PAYLOAD)), "nbytes=32, ready=31"),
+        (local.encode(Post(1, 1, INLINE, 0, 0, 40000, 40000, DESCRIPTOR, bytes(40000))), DISAGREE),
+        (local.encode(Post(1, 1, 0, 0, 0, 1, 1, bytes((48 << 10) + 1))), "length <= 49152"),
+        (local.encode(Post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR))[:-3], "truncated"),
+        (local.encode(Result(1, 0, FINAL, 0, 0, 1, 1)), "at `$[2]`"),
+        (local.encode(Result(1, 1, FINAL, 0, 0, 1, 2)), "ready=1, total=2"),
+        (local.encode(Result(1, 1, 0, 0, 0, 3, 2)), "ready=3, total=2"),
+        (local.encode(Result(1, 1, 0, 0, 0, 1, TOO_LARGE)), "at `$[7]`"),
+        (local.encode(Result(1, 1, INLINE, 0, 0, SIZE, SIZE, PAYLOAD)), "flags=1"),
+        (local.encode(Result(1, 1, FINAL, 0, 0, 5, 5, extents=((0, 5),))), "at `$[9][0]`"),
+        (local.encode(Result(1, 1, 0, 0, 0, 5, 5 * 1025, extents=EXTENT * 1025)), "length <= 1024"),
+        (local.encode(Result(1, 1, 0, 0, 0, 5, 9, extents=EXTENT * 2)), DISAGREE),
+        (local.encode(Result(1, 1, 0, 0, 0, 1, 1, extents=((0, OUT_OF_RANGE, 1),))), "at `$[9][0][1]`"),
+        (local.encode(Result(1, 1, FINAL, 0, 0, 4, 5, extents=EXTENT)), "ready=4, total=5"),
+        (local.encode(Result(1, 1, NODATA, 0, 0, 0, 0)), "flags=2"),
+        (local.encode(Result(1, 1, INLINE | NODATA | FINAL, 0, 0, 0, 0)), "flags=7"),
+        (local.encode(Result(1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE, PAYLOAD[1:])), DISAGREE),
+        (local.encode(Result(1, 1, INLINE | FINAL, 0, 0, 40000, 40000, bytes(40000))), DISAGREE),
+        (local.encode(Result(1, 1, FINAL, 0, 0, 1, 1, b"x")), DISAGREE),
+        (local.encode(SendMessage(1, 0, 0, 1, 0, 1, "int8")), "at `$[2]`"),
+        (local.encode(SendMessage(1, 1, 0, 1, 0, TOO_LARGE, "int8")), "at `$[6]`"),
+        (local.encode(SendMessage(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8")), "at `$[2]`"),
+        (local.encode(SendMessage(1, 1, 2, 1, 0, 1, "int8")), "flags=2"),
+        (local.encode(SendMessage(1, 1, 0, ANY_SOURCE, 0, 1, "int8")), "<= 65534"),
+        (local.encode(SendMessage(1, 1, INLINE, 1, 0, SIZE, "int8", PAYLOAD[1:])), DISAGREE),
+        (local.encode(SendMessage(1, 1, 0, 1, 0, SIZE, "int8", PAYLOAD)), DISAGREE),
+        (local.encode(SendMessage(1, 1, INLINE, 1, 0, 40000, "int8", bytes(40000))), DISAGREE),
+        (local.encode(SendMessage(1, 1, 0, 1, 0, 1, "int8")).replace(b"int8", b"\xff\xfe--"), MALFORMED),
+        (local.encode(SendMessage(1, 1, 0, 1, 0, 1, "x" * 25)), "length <= 24"),
+        (local.encode(MessageBytes(1, 1, 4, 1, 0, 0, 1)), "flags=4"),
+        (local.encode(MessageBytes(1, 1, 0, 1, 0, OUT_OF_RANGE, 1)), "at `$[6]`"),
+        (local.encode(ReceiveMessage(1, 0, 1, 0, 1, "int8")), "at `$[2]`"),
+        (local.encode(MessageArrived(1, 1, 0, 1, 0, 0, 3, 2)), "ready=3, total=2"),
+        (local.encode(MessageArrived(1, 1, FINAL, 1, 0, 0, 1, 2)), "ready=1, total=2"),
+        (local.encode(MessageArrived(1, 1, INLINE, 1, 0, 0, SIZE, SIZE, PAYLOAD)), "flags=1"),
+        (local.encode(MessageConsumed(1, 0)), "at `$[2]`"),
+        (local.encode(MessageDone(1, 0, 3)), "at `$[2]`"),
+        (local.encode(FetchedFragment(bytes(32), SIZE + 1, 0, PAYLOAD)), DISAGREE),
+        (local.encode(OfferedFragment(bytes(32), 0, 1, "", b"")), DISAGREE),
         (b"\x0a", "kind 10 is malformed (1 bytes)"),
         (b"\x0a\x02{}", "kind 10 is malformed"),
-        (b"\x0a\x01{}", "kind 10 is a fragment of a longer message"),
         (b"\x0a\x00", "Peek is malformed at the top"),
         (b"\x0a\x00[]", "Peek is malformed"),
         (b'\x0a\x00{"x":1}', "Peek is malformed at x"),
@@ -203,21 +187,18 @@ def test_largest_post_and_result_fit_in_a_datagram() -> None:
 )
 def test_invalid_datagrams_are_rejected_with_a_specific_error(datagram: bytes, error_text: str) -> None:
     with pytest.raises(WireError) as caught:
-        local.decode(datagram)
+        decode_datagram(datagram)
     assert error_text in str(caught.value)
     assert len(str(caught.value)) <= 320
-    if "fragment" not in error_text:
-        with pytest.raises(WireError):
-            local.Assembler().feed(datagram)
 
 
 @pytest.mark.parametrize("kind", [local.KINDS[LocalHello], local.KINDS[LocalWelcome]])
 def test_version_mismatch_is_reported_before_fields_are_validated(kind: int) -> None:
     with pytest.raises(VersionMismatch) as caught:
-        local.decode(bytes((kind, 0)) + b'{"future field":[1],"protocol":%d}' % (PROTOCOL + 1))
+        decode_datagram(bytes((kind, 0)) + b'{"future field":[1],"protocol":%d}' % (PROTOCOL + 1))
     assert (caught.value.ours, caught.value.theirs) == (PROTOCOL, PROTOCOL + 1)
     with pytest.raises(WireError, match="malformed at"):
-        local.decode(bytes((kind, 0)) + b'{"protocol":%d}' % PROTOCOL)
+        decode_datagram(bytes((kind, 0)) + b'{"protocol":%d}' % PROTOCOL)
 
 
 def test_local_join_converts_to_join_group_without_its_handle() -> None:
@@ -249,7 +230,7 @@ def test_binary_datagrams_may_arrive_between_fragments() -> None:
     first, last = local.encode_json(large_reply(60_000))
     assembler = local.Assembler(local.FROM_PEER)
     assert assembler.feed(first) is None
-    assert assembler.feed(local.encode_freed(1, 2)) == Freed(1, 2)
+    assert assembler.feed(local.encode(Freed(1, 2))) == Freed(1, 2)
     assert assembler.feed(last) == large_reply(60_000)
 
 
@@ -272,8 +253,8 @@ def test_kinds_for_the_opposite_direction_are_rejected(accept: str, rejected_kin
     for message in LOCAL_MESSAGES:
         [datagram] = encode_datagrams(message)
         assembler = local.Assembler(getattr(local, accept))
-        if datagram[0] in rejected_kinds:
-            with pytest.raises(WireError, match=f"unexpected kind {datagram[0]}"):
+        if (kind := local.KINDS[type(message)]) in rejected_kinds:
+            with pytest.raises(WireError, match=f"(unexpected kind|Invalid value) {kind}"):
                 assembler.feed(datagram)
         else:
             assert assembler.feed(datagram) == message
@@ -307,16 +288,19 @@ def test_empty_fragments_do_not_accumulate_memory() -> None:
         tracemalloc.stop()
 
 
-@given(st.integers(0, 65535), st.integers(0, (1 << 64) - 1), st.integers(0, 7))
-def test_declared_lengths_cause_no_allocation(length: int, nbytes: int, flags: int) -> None:
-    datagram = struct.pack("<BIQBHQQQH", 4, 1, 1, flags, 0, 0, nbytes, nbytes, length)
+@pytest.mark.parametrize("marker", [b"\xc6", b"\xdb", b"\xdd", b"\xdf"], ids=["bin", "str", "array", "map"])
+def test_declared_lengths_cause_no_allocation(marker: bytes) -> None:
+    datagrams = [local.encode(message) for message in LOCAL_MESSAGES if isinstance(message, base.Packed)]
+    assembler = local.Assembler()
+    tracemalloc.start()
     try:
-        post = local.decode(datagram)
-    except WireError:
-        return
-    assert isinstance(post, Post)
-    assert (length, len(post.payload)) == (0, 0)
-    assert nbytes <= (0 if flags == INLINE else limits.TENSOR_BYTES)
+        for datagram in datagrams:
+            for end in range(len(datagram)):
+                with suppress(WireError):
+                    assembler.feed(datagram[:end] + marker + b"\x10\0\0\0")
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
 
 
 def test_encoding_rejects_oversized_json_and_invalid_unicode() -> None:

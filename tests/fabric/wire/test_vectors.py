@@ -10,6 +10,7 @@ from support.wire.wire_samples import (
     LOCAL_MESSAGES,
     PAYLOAD,
     VECTORS,
+    decode_datagram,
     encode_datagrams,
     vectors,
 )
@@ -61,7 +62,7 @@ def test_format_of_a_chunk_on_the_bulk_port() -> None:
 def test_datagram_matches_its_vector(message: local.Datagram) -> None:
     stored = (VECTORS / f"rank-{name_of(message)}.bin").read_bytes()
     assert encode_datagrams(message) == [stored], HINT
-    decoded = local.decode(stored)
+    decoded = decode_datagram(stored)
     assert decoded == message
     assert type(decoded) is type(message)
 

@@ -6,7 +6,6 @@ The samples determine the golden vectors in tests/fabric/wire/vectors/, so their
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from frogzmq.base.types import Digest, GroupId, Role
 from frogzmq.fabric.wire import frames, limits, local
@@ -327,38 +326,16 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     ),
     key_value.KeyValueReply(req=2, outcome=OUTCOME),
 )
-_ENCODERS: dict[type, Any] = {
-    session.Lease: local.encode_lease,
-    collectives.Post: local.encode_post,
-    collectives.Ready: local.encode_ready,
-    collectives.Consumed: local.encode_consumed,
-    collectives.Explain: local.encode_explain,
-    store.FetchedFragment: local.encode_fetched_fragment,
-    store.ChunkConsumed: local.encode_chunk_consumed,
-    store.OfferedChunkRequest: local.encode_offered_chunk_request,
-    store.OfferedFragment: local.encode_offered_fragment,
-    session.ReleaseLease: local.encode_release_lease,
-    session.LeaseReply: local.encode_lease_reply,
-    collectives.Result: local.encode_result,
-    collectives.Freed: local.encode_freed,
-    point_to_point.SendMessage: local.encode_send_message,
-    point_to_point.MessageBytes: local.encode_message_bytes,
-    point_to_point.ReceiveMessage: local.encode_receive_message,
-    point_to_point.MessageConsumed: local.encode_message_consumed,
-    point_to_point.InlineMessagesRead: local.encode_inline_messages_read,
-    point_to_point.MessageArrived: local.encode_message_arrived,
-    point_to_point.MessageBytesRequest: local.encode_message_bytes_request,
-    point_to_point.MessageDone: local.encode_message_done,
-    collectives.ConsumedWithDigest: local.encode_consumed_with_digest,
-    collectives.IntranodeDone: local.encode_intranode_done,
-    collectives.LocalVerified: local.encode_verified,
-}
 
 
 def encode_datagrams(message: local.Datagram) -> list[bytes]:
     """Encode any message of the local socket."""
-    encoder = _ENCODERS.get(type(message))
-    return [encoder(*message)] if encoder else local.encode_json(message)  # type: ignore[arg-type]
+    return [local.encode(message)] if isinstance(message, base.Packed) else local.encode_json(message)
+
+
+def decode_datagram(datagram: base.Buffer) -> local.Datagram | None:
+    """Decode the first datagram of a connection."""
+    return local.Assembler().feed(datagram)
 
 
 def vectors() -> dict[str, bytes]:

@@ -20,7 +20,7 @@ from frogzmq.base.types import Digest, GroupId, Role
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.frames import CONTROL, ChunkHeader
 from frogzmq.fabric.wire.messages import PROTOCOL
-from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA
+from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA, Packed
 from frogzmq.fabric.wire.messages.collectives import (
     Consumed,
     ConsumedWithDigest,
@@ -140,7 +140,7 @@ def _integers(metadata: list[Any]) -> st.SearchStrategy[int]:
 
 CONTROLS: st.SearchStrategy[Any] = st.one_of(*map(model, CONTROL))
 RANK_JSON: st.SearchStrategy[Any] = st.one_of(
-    *(model(cls) for cls in local.KINDS if not issubclass(cls, tuple))
+    *(model(cls) for cls in local.KINDS if not issubclass(cls, Packed))
 )
 
 _u16 = st.integers(0, (1 << 16) - 1)

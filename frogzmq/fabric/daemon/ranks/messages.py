@@ -22,8 +22,11 @@ from frogzmq.fabric.wire.messages.base import FINAL, INLINE
 from frogzmq.fabric.wire.messages.point_to_point import (
     ANY_SOURCE,
     InlineMessagesRead,
+    MessageArrived,
     MessageBytes,
+    MessageBytesRequest,
     MessageConsumed,
+    MessageDone,
     MessageFailed,
     ReceiveMessage,
     SendMessage,
@@ -165,7 +168,7 @@ class MessageServer:
         if message is not None:
             message.requested = True
             member = message.member
-            self.ranks.send(member, local.encode_message_bytes_request(member.handle, key.number, key.dst))
+            self.ranks.send(member, local.encode(MessageBytesRequest(member.handle, key.number, key.dst)))
 
     def _deliver(self, effect: effects.DeliverMessage) -> None:
         key = effect.key
@@ -177,12 +180,12 @@ class MessageServer:
         if effect.inline:
             data = self.driver.messages.message_bytes(key).tobytes()
             flags = INLINE | FINAL
-            datagram = local.encode_message_arrived(member.handle, n, flags, key.src, 0, 0, size, size, data)
+            datagram = local.encode(MessageArrived(member.handle, n, flags, key.src, 0, 0, size, size, data))
         else:
             seg, off = self.driver.messages.locate(key)
             flags = FINAL if effect.ready_bytes == size else 0
-            datagram = local.encode_message_arrived(
-                member.handle, n, flags, key.src, seg, off, effect.ready_bytes, size
+            datagram = local.encode(
+                MessageArrived(member.handle, n, flags, key.src, seg, off, effect.ready_bytes, size)
             )
         self.ranks.send(member, datagram)
 
@@ -202,7 +205,7 @@ class MessageServer:
             self._count_inline_finished(member)
         else:
             # The rank may be closing its connection right now, in which case a failed send does not matter.
-            member.conn.send(local.encode_message_done(member.handle, key.number, key.dst))
+            member.conn.send(local.encode(MessageDone(member.handle, key.number, key.dst)))
 
     def _count_inline_finished(self, member: GroupMembership) -> None:
         """Count a finished inline message, and send a cumulative ack after each full batch."""
@@ -210,7 +213,7 @@ class MessageServer:
         counts.inline_finished += 1
         if counts.inline_finished - counts.inline_acked >= ACK_BATCH_SIZE:
             counts.inline_acked = counts.inline_finished
-            member.conn.send(local.encode_message_done(member.handle, counts.inline_finished, ANY_SOURCE))
+            member.conn.send(local.encode(MessageDone(member.handle, counts.inline_finished, ANY_SOURCE)))
 
     def _fail(self, effect: effects.FailReceive | effects.FailMessage) -> None:
         if isinstance(effect, effects.FailReceive):

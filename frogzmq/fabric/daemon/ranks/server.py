@@ -42,21 +42,25 @@ from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.descriptors import decode_descriptor
 from frogzmq.fabric.wire.local import Assembler, Json
 from frogzmq.fabric.wire.messages import PROTOCOL, session
-from frogzmq.fabric.wire.messages.base import FINAL, INLINE, MAPPED, NODATA, REUSE
+from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA, REUSE
 from frogzmq.fabric.wire.messages.calls import CallResult
 from frogzmq.fabric.wire.messages.collectives import (
     Consumed,
     ConsumedWithDigest,
     Explain,
     ExplainReply,
+    Freed,
     IntranodeDone,
+    LocalVerified,
     Post,
     Ready,
+    Result,
 )
 from frogzmq.fabric.wire.messages.groups import Failed, Leave, LocalJoin, LocalJoined, LocalNote, LocalSites
 from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived
 from frogzmq.fabric.wire.messages.jobs import JobJoin, JobJson
 from frogzmq.fabric.wire.messages.monitoring import ProgressReport
+from frogzmq.fabric.wire.messages.session import LeaseReply
 
 if TYPE_CHECKING:  # needs numpy
     from frogzmq.fabric.memory.shared_buffer import SharedBuffer
@@ -519,7 +523,7 @@ class RankServer:
             raise WireError(f"Handle {request.handle} does not refer to a group on this connection.")
         # In the remaining cases the rank has just left the group, and one of its threads does not know yet.
         elif isinstance(request, Post) and not request.flags:
-            conn.send(local.encode_freed(request.handle, request.seq))
+            conn.send(local.encode(Freed(request.handle, request.seq)))
         elif isinstance(request, Explain):
             text = "this rank has left the group"
             conn.send_json(ExplainReply(handle=request.handle, seq=request.seq, text=text, past=True))
@@ -687,7 +691,7 @@ class RankServer:
             conn.send_json(session.Error(code="StoreFull", text=str(error), req=message.req))
             return
         conn.leases[extent.seg, extent.off] = extent
-        conn.send(local.encode_lease_reply(message.req, extent.seg, extent.off, extent.size))
+        conn.send(local.encode(LeaseReply(message.req, extent.seg, extent.off, extent.size)))
 
     def _on_unlease(self, conn: RankConnection, message: session.ReleaseLease) -> None:
         extent = conn.leases.pop((message.seg, message.off), None)
@@ -821,21 +825,27 @@ class RankServer:
         if effect.final:
             member.in_flight -= 1
         if ready_bytes < 0:
-            datagram = local.encode_result(member.handle, seq, NODATA | FINAL, 0, 0, 0, 0)
+            datagram = local.encode(Result(member.handle, seq, NODATA | FINAL, 0, 0, 0, 0))
         else:
             result = self.driver.plane.result(effect.gid, seq, effect.rank)
             total = result.total
             inline = result.inline
             if inline is None:
-                if result.runs:
-                    flags |= MAPPED
-                runs = local.encode_extents(result.runs)
-                datagram = local.encode_result(
-                    member.handle, seq, flags, result.seg, result.off, ready_bytes, total, runs
+                datagram = local.encode(
+                    Result(
+                        member.handle,
+                        seq,
+                        flags,
+                        result.seg,
+                        result.off,
+                        ready_bytes,
+                        total,
+                        extents=result.runs,
+                    )
                 )
             elif effect.final:
                 flags |= INLINE
-                datagram = local.encode_result(member.handle, seq, flags, 0, 0, total, total, inline)
+                datagram = local.encode(Result(member.handle, seq, flags, 0, 0, total, total, inline))
             else:
                 return
         self.send(member, datagram)
@@ -848,7 +858,7 @@ class RankServer:
                 member, extent = entry
                 self.arena.unpin(extent)
                 if member.conn.open:
-                    self.send(member, local.encode_freed(member.handle, seq))
+                    self.send(member, local.encode(Freed(member.handle, seq)))
 
     def forget(self, gid: GroupId) -> None:
         self.buffers.close(gid)
@@ -875,7 +885,7 @@ class RankServer:
     def _notify_verified(self, effect: effects.NotifyVerified) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
-            self.send(member, local.encode_verified(member.handle, effect.seq))
+            self.send(member, local.encode(LocalVerified(member.handle, effect.seq)))
 
     def _send_to_process(self, effect: effects.SendToProcess) -> None:
         conn = self._job_conns.get(effect.conn)

@@ -22,6 +22,7 @@ from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.content import MAX_CHUNK_BYTES, MAX_CHUNKS, ChunkRef
 from frogzmq.fabric.wire.frames import Buffer, ChunkHeader
 from frogzmq.fabric.wire.messages import store
+from frogzmq.fabric.wire.messages.store import FetchedFragment, OfferedChunkRequest
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -180,7 +181,7 @@ class StoreTransfers:
         if effect.conn is None:
             self._disk.read(effect.digest)
         elif transfer := self._transfers.get(effect.conn):
-            transfer.conn.send(local.encode_offered_chunk_request(bytes.fromhex(effect.digest)))
+            transfer.conn.send(local.encode(OfferedChunkRequest(bytes.fromhex(effect.digest))))
 
     def _deliver(self, effect: effects.DeliverStoreChunk) -> None:
         """Queue a chunk for a process. The fetch's flow control keeps the queue below its limit."""
@@ -188,7 +189,7 @@ class StoreTransfers:
             data = memoryview(cast(Buffer, effect.payload))
             digest = bytes.fromhex(effect.digest)
             for offset, part in local.split_chunk(data):
-                transfer.conn.send(local.encode_fetched_fragment(digest, len(data), offset, part))
+                transfer.conn.send(local.encode(FetchedFragment(digest, len(data), offset, part)))
 
     def _notify(self, effect: effects.NotifyFetch) -> None:
         transfer = self._transfers.get(effect.conn)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from bisect import insort
-from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 
+from msgspec import Meta, Struct
 from pydantic import BaseModel, ConfigDict, Field
 
 from frogzmq.base.types import PeerId
@@ -94,36 +95,38 @@ LongText = Annotated[str, Field(max_length=limits.EXPLAIN_CHARS)]
 INLINE = 1  #: Flag: the entire payload follows in the datagram.
 NODATA = 2  #: Flag of ``Post``: the rank contributes no data. Flag of ``Result``: the rank receives none.
 FINAL = 4  #: Flag of ``Result`` and ``MessageArrived``: the data is complete.
-MAPPED = 8
-"""Flag of ``Result``: the data is in several extents (byte ranges of the arena), which the payload lists (see
-``encode_extents``).
-"""
 REUSE = 16
 """Flag of ``Post``: the receivers of this broadcast may already hold its data. A receiver that passes data
 with this flag passes the old contents of its output, all of which must be ready.
 """
 
 
-class PackedField(NamedTuple):
-    """Describes a field of a packed datagram: its ``struct`` code, its valid range and its error text."""
+Flags = Annotated[int, Meta(ge=0, lt=1 << 8)]
+GroupNumber = Annotated[int, Meta(ge=0, lt=1 << 32)]  #: The handle that the rank chose when it joined.
+RequestNumber = Annotated[int, Meta(ge=0, lt=1 << 32)]
+OpNumber = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+SegmentNumber = Annotated[int, Meta(ge=0, lt=1 << 16)]
+Offset = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Size = Annotated[int, Meta(ge=0, le=TENSOR_BYTES)]
+DtypeText = Annotated[str, Meta(max_length=limits.DTYPE_CHARS)]
+Root = Annotated[bytes, Meta(min_length=32, max_length=32)]
+if TYPE_CHECKING:  # A sender may pass any buffer. A receiver gets a view of the datagram, not a copy.
+    Payload: TypeAlias = Buffer
+else:
+    Payload = memoryview
 
-    code: str
-    minimum: int = 0
-    maximum: int = 0  #: 0 disables the range check.
-    error_format: str = ""  #: Format string that shows the field's value in an error message.
+
+class Packed(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Base class of the frequent datagrams, which are MessagePack arrays. A subclass's tag is its kind."""
+
+    def is_consistent(self) -> bool:
+        """Return whether the fields agree with each other. A receiver rejects the datagram otherwise."""
+        return True
 
 
-Flags = Annotated[int, PackedField("B")]
-GroupNumber = Annotated[int, PackedField("I")]  #: The handle that the rank chose when it joined the group.
-RequestNumber = Annotated[int, PackedField("I")]
-OpNumber = Annotated[int, PackedField("Q", 1, (1 << 63) - 1, " of op {}")]
-SegmentNumber = Annotated[int, PackedField("H")]
-Offset = Annotated[int, PackedField("Q", 0, (1 << 63) - 1, " at {}")]
-Size = Annotated[int, PackedField("Q", 0, TENSOR_BYTES, " of {} bytes")]
-#: Length of the readable prefix.
-ReadyBytes = Annotated[int, PackedField("Q", 0, TENSOR_BYTES, " with {} bytes")]
-DtypeText = Annotated[str, PackedField(f"{limits.DTYPE_CHARS}s")]
-Root = Annotated[bytes, PackedField("32s")]
+def payload_matches(flags: int, payload: Buffer, size: int) -> bool:
+    """Return whether an ``INLINE`` datagram carries ``size`` bytes within the limit, and any other none."""
+    return len(payload) == size <= limits.INLINE_BYTES if flags & INLINE else not payload
 
 
 class RankJson(BaseModel):

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
+from msgspec import Meta
 from pydantic import Field
 
 from frogzmq.base.types import Role
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.base import (
+    FINAL,
+    INLINE,
+    NODATA,
+    REUSE,
     U32,
     U63,
-    Buffer,
     Control,
     Flags,
     GroupNumber,
@@ -22,14 +26,15 @@ from frogzmq.fabric.wire.messages.base import (
     MaybeDigest,
     Offset,
     OpNumber,
-    PackedField,
+    Packed,
+    Payload,
     PerSecond,
     Rank,
     RankJson,
-    ReadyBytes,
     Root,
     SegmentNumber,
     Size,
+    payload_matches,
 )
 from frogzmq.fabric.wire.messages.groups import GroupControl, HostIndices, OpControl
 
@@ -169,11 +174,7 @@ class OpReceipt(OpControl, kind=17):
     ask: bool = False  #: The sender is missing the receiver's receipt and requests it again.
 
 
-DescriptorBytes = Annotated[bytes, PackedField("H")]
-"""The struct holds the descriptor's length, and its bytes follow the struct."""
-
-
-class Explain(NamedTuple):
+class Explain(Packed, tag=8):
     """Asks what operation ``seq`` is waiting for."""
 
     handle: GroupNumber
@@ -189,11 +190,11 @@ class ExplainReply(RankJson):
     past: bool = False  #: Whether every rank has either left or called and finished the same operation.
 
 
-class Post(NamedTuple):
+class Post(Packed, tag=4):
     """The rank calls operation ``seq`` with a contribution of ``nbytes`` bytes.
 
     The contribution is either inline or in the arena at (``seg``, ``off``). Its first ``ready`` bytes can be
-    read now. After decoding, ``payload`` is a view of the datagram.
+    read now.
     """
 
     handle: GroupNumber
@@ -202,32 +203,36 @@ class Post(NamedTuple):
     seg: SegmentNumber
     off: Offset
     nbytes: Size
-    ready: ReadyBytes
-    descriptor: DescriptorBytes
-    payload: Buffer = b""
+    ready: Size
+    descriptor: Annotated[bytes, Meta(max_length=limits.DESCRIPTOR_BYTES)]
+    payload: Payload = b""
+
+    def is_consistent(self) -> bool:
+        if self.flags == INLINE:
+            return len(self.payload) == self.ready == self.nbytes <= limits.INLINE_BYTES
+        return self.flags & ~REUSE in (0, NODATA) and self.ready <= self.nbytes and not self.payload
 
 
-class Ready(NamedTuple):
+class Ready(Packed, tag=5):
     """The first ``ready`` bytes of the contribution to operation ``seq`` can be read."""
 
     handle: GroupNumber
     seq: OpNumber
-    ready: ReadyBytes
+    ready: Size
 
 
-class Freed(NamedTuple):
+class Freed(Packed, tag=69):
     """The rank's contribution to operation ``seq`` is no longer needed, so its extent can be reused."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
-class Result(NamedTuple):
+class Result(Packed, tag=67):
     """The first ``ready`` of the ``total`` bytes of the result of operation ``seq`` can be read.
 
     The result is either inline or in the arena at (``seg``, ``off``). Inline and no-data results are always
-    final. After decoding, ``payload`` is a view of the datagram that holds the inline data or, with
-    ``MAPPED``, the list of extents.
+    final.
     """
 
     handle: GroupNumber
@@ -235,19 +240,30 @@ class Result(NamedTuple):
     flags: Flags
     seg: SegmentNumber
     off: Offset
-    ready: ReadyBytes
+    ready: Size
     total: Size
-    payload: Buffer = b""
+    payload: Payload = b""
+    extents: Annotated[
+        tuple[tuple[SegmentNumber, Offset, Size], ...], Meta(max_length=limits.RESULT_EXTENTS)
+    ] = ()
+    """If the result is in several places in the arena, the ``(segment, offset, size)`` of each, in order."""
+
+    def is_consistent(self) -> bool:
+        if self.extents and sum(size for _, _, size in self.extents) != self.total:
+            return False
+        if self.flags in (FINAL, FINAL | INLINE):
+            return self.ready == self.total and payload_matches(self.flags, self.payload, self.total)
+        return self.flags in (0, FINAL | NODATA) and self.ready <= self.total and not self.payload
 
 
-class Consumed(NamedTuple):
+class Consumed(Packed, tag=6):
     """The rank has copied the result of operation ``seq`` out of the arena."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
-class ConsumedWithDigest(NamedTuple):
+class ConsumedWithDigest(Packed, tag=13):
     """Like ``Consumed``, but includes the root digest of the rank's result for the receipt."""
 
     handle: GroupNumber
@@ -255,14 +271,14 @@ class ConsumedWithDigest(NamedTuple):
     root: Root
 
 
-class LocalVerified(NamedTuple):
+class LocalVerified(Packed, tag=74):
     """All receipts of operation ``seq`` match, so the rank may use its result."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
-class IntranodeDone(NamedTuple):
+class IntranodeDone(Packed, tag=14):
     """The sending rank completed operation ``seq`` without the peer, but another local rank has posted it."""
 
     handle: GroupNumber

@@ -6,29 +6,32 @@ receive is identified by its number, which starts at 1 for each rank.
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
+from msgspec import Meta
 from pydantic import Field
 
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.limits import RANKS
 from frogzmq.fabric.wire.messages.base import (
+    FINAL,
+    INLINE,
     U32,
     U63,
-    Buffer,
     DtypeText,
     Flags,
     GroupNumber,
     LongText,
     Name,
     Offset,
-    PackedField,
+    Packed,
+    Payload,
     Rank,
     RankJson,
-    ReadyBytes,
     SegmentNumber,
     Size,
     Text,
+    payload_matches,
 )
 from frogzmq.fabric.wire.messages.groups import GroupControl
 
@@ -89,25 +92,28 @@ class MessageLost(MessageControl, kind=24):
 
 
 ANY_SOURCE = RANKS - 1  #: Source rank of a receive that accepts a message from any rank.
-MessageNumber = Annotated[int, PackedField("Q", 1, limits.MESSAGE_NUMBER - 1, " {}")]
-RankNumber = Annotated[int, PackedField("H")]
-TagNumber = Annotated[int, PackedField("I")]
+MessageNumber = Annotated[int, Meta(ge=1, lt=limits.MESSAGE_NUMBER)]
+RankNumber = Annotated[int, Meta(ge=0, lt=RANKS)]
+TagNumber = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
-class SendMessage(NamedTuple):
+class SendMessage(Packed, tag=20):
     """The rank sends message ``n`` to ``dst``. The payload is inline or follows in ``MessageBytes``."""
 
     handle: GroupNumber
     n: MessageNumber
     flags: Flags
-    dst: RankNumber
+    dst: Annotated[int, Meta(ge=0, lt=ANY_SOURCE)]
     tag: TagNumber
     size: Size
     dtype: DtypeText
-    payload: Buffer = b""
+    payload: Payload = b""
+
+    def is_consistent(self) -> bool:
+        return self.flags in (0, INLINE) and payload_matches(self.flags, self.payload, self.size)
 
 
-class MessageBytes(NamedTuple):
+class MessageBytes(Packed, tag=21):
     """The first ``ready`` bytes of message ``n`` to ``dst`` can be read.
 
     They are in the arena at (``seg``, ``off``), or the entire message is inline.
@@ -119,11 +125,14 @@ class MessageBytes(NamedTuple):
     dst: RankNumber
     seg: SegmentNumber
     off: Offset
-    ready: ReadyBytes
-    payload: Buffer = b""
+    ready: Size
+    payload: Payload = b""
+
+    def is_consistent(self) -> bool:
+        return self.flags in (0, INLINE) and payload_matches(self.flags, self.payload, self.ready)
 
 
-class MessageBytesRequest(NamedTuple):
+class MessageBytesRequest(Packed, tag=85):
     """A receive has matched message ``n`` to ``dst``, so the rank should provide the payload."""
 
     handle: GroupNumber
@@ -131,7 +140,7 @@ class MessageBytesRequest(NamedTuple):
     dst: RankNumber
 
 
-class MessageDone(NamedTuple):
+class MessageDone(Packed, tag=86):
     """The payload of message ``n`` to ``dst`` is no longer needed.
 
     If ``dst`` is 65535, ``n`` is instead the total number of this rank's inline messages that have finished.
@@ -142,7 +151,7 @@ class MessageDone(NamedTuple):
     dst: RankNumber
 
 
-class ReceiveMessage(NamedTuple):
+class ReceiveMessage(Packed, tag=22):
     """The rank posts receive ``n`` for a message of ``size`` bytes with this tag."""
 
     handle: GroupNumber
@@ -153,7 +162,7 @@ class ReceiveMessage(NamedTuple):
     dtype: DtypeText
 
 
-class MessageArrived(NamedTuple):
+class MessageArrived(Packed, tag=84):
     """The first ``ready`` of the ``total`` bytes of receive ``n`` can be read.
 
     They are either inline or in the arena at (``seg``, ``off``).
@@ -165,19 +174,24 @@ class MessageArrived(NamedTuple):
     src: RankNumber
     seg: SegmentNumber
     off: Offset
-    ready: ReadyBytes
+    ready: Size
     total: Size
-    payload: Buffer = b""
+    payload: Payload = b""
+
+    def is_consistent(self) -> bool:
+        if self.flags in (FINAL, FINAL | INLINE):
+            return self.ready == self.total and payload_matches(self.flags, self.payload, self.total)
+        return not self.flags and self.ready <= self.total and not self.payload
 
 
-class MessageConsumed(NamedTuple):
+class MessageConsumed(Packed, tag=23):
     """The rank has copied the data of receive ``n`` out of the arena."""
 
     handle: GroupNumber
     n: MessageNumber
 
 
-class InlineMessagesRead(NamedTuple):
+class InlineMessagesRead(Packed, tag=24):
     """Flow control: the rank has read a total of ``n`` inline messages."""
 
     handle: GroupNumber

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 from pydantic import ConfigDict, Field, field_validator
 
@@ -15,6 +15,7 @@ from frogzmq.fabric.wire.messages.base import (
     LongText,
     Name,
     Offset,
+    Packed,
     Query,
     QueryAnswer,
     RankJson,
@@ -114,14 +115,14 @@ class PeerStopping(RankJson):
     reason: Text
 
 
-class Lease(NamedTuple):
+class Lease(Packed, tag=3):
     """Requests ``size`` bytes of the arena."""
 
     req: RequestNumber
     size: Size
 
 
-class LeaseReply(NamedTuple):
+class LeaseReply(Packed, tag=66):
     """Reply to ``Lease`` with the allocated extent."""
 
     req: RequestNumber
@@ -130,7 +131,7 @@ class LeaseReply(NamedTuple):
     size: Size
 
 
-class ReleaseLease(NamedTuple):
+class ReleaseLease(Packed, tag=12):
     """Returns the extent at (``seg``, ``off``) to the arena."""
 
     seg: SegmentNumber

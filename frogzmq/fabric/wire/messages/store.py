@@ -7,8 +7,9 @@ position in the manifest's list of distinct chunks.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal
 
+from msgspec import Meta
 from pydantic import ConfigDict, Field
 
 from frogzmq.fabric.wire import limits
@@ -16,14 +17,14 @@ from frogzmq.fabric.wire.content import MAX_CHUNK_BYTES
 from frogzmq.fabric.wire.messages.base import (
     U32,
     U63,
-    Buffer,
     Control,
     DtypeText,
     HexDigest,
     HexId,
     MaybeDigest,
     Name,
-    PackedField,
+    Packed,
+    Payload,
     RankJson,
     Root,
     Text,
@@ -105,8 +106,7 @@ class HoldingsRecord(Control, kind=97):
     holdings: Annotated[list[Holding], Field(max_length=limits.HOLDINGS)]
 
 
-ChunkSize = Annotated[int, PackedField("I", 0, MAX_CHUNK_BYTES, " of {} bytes")]
-ChunkOffset = Annotated[int, PackedField("I", 0, MAX_CHUNK_BYTES, " at {}")]
+ChunkSize = Annotated[int, Meta(ge=0, le=MAX_CHUNK_BYTES)]
 Sources = Annotated[list[HexId], Field(max_length=limits.FETCH_SOURCES)]
 StallTimeout = Annotated[float, Field(ge=0)]
 
@@ -163,16 +163,19 @@ class FetchChunks(RankJson):
     stall_timeout_s: StallTimeout
 
 
-class FetchedFragment(NamedTuple):
+class FetchedFragment(Packed, tag=125):
     """Part of a verified chunk. A chunk's fragments are sent in order, with no other chunk in between."""
 
     digest: Root
     size: ChunkSize  #: Size of the whole chunk.
-    offset: ChunkOffset
-    payload: Buffer
+    offset: ChunkSize
+    payload: Payload
+
+    def is_consistent(self) -> bool:
+        return len(self.payload) == min(self.size - self.offset, limits.CHUNK_FRAGMENT_BYTES)
 
 
-class ChunkConsumed(NamedTuple):
+class ChunkConsumed(Packed, tag=58):
     """Flow control: the process has handled a fetched chunk."""
 
     size: ChunkSize
@@ -206,17 +209,20 @@ class OfferAccepted(RankJson):
     """The peer now serves the offered chunks."""
 
 
-class OfferedChunkRequest(NamedTuple):
+class OfferedChunkRequest(Packed, tag=129):
     """Asks the process for a chunk that it has offered."""
 
     digest: Root
 
 
-class OfferedFragment(NamedTuple):
+class OfferedFragment(Packed, tag=60):
     """Reply to ``OfferedChunkRequest``, fragmented like ``FetchedFragment``."""
 
     digest: Root
     size: ChunkSize  #: Size of the whole chunk; 0 if the process no longer has it.
-    offset: ChunkOffset
+    offset: ChunkSize
     dtype: DtypeText  #: The element type, for compression; empty if there is none.
-    payload: Buffer
+    payload: Payload
+
+    def is_consistent(self) -> bool:
+        return len(self.payload) == min(self.size - self.offset, limits.CHUNK_FRAGMENT_BYTES)

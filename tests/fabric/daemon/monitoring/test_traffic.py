@@ -11,9 +11,9 @@ from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.fabric.memory.client import ArenaMap
 from frogzmq.fabric.wire import local as ranks
 from frogzmq.fabric.wire.messages.base import FINAL
-from frogzmq.fabric.wire.messages.collectives import Result
+from frogzmq.fabric.wire.messages.collectives import Consumed, Post, Result
 from frogzmq.fabric.wire.messages.groups import LocalJoined
-from frogzmq.fabric.wire.messages.session import LeaseReply
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply
 
 pytestmark = pytest.mark.integration
 
@@ -25,18 +25,18 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
 
 def post(local: Local, seq: int) -> None:
     """Post an operation with random bytes, which are incompressible."""
-    local.send(ranks.encode_lease(seq, SIZE))
+    local.send(ranks.encode(Lease(seq, SIZE)))
     lease = local.expect(LeaseReply)
     arena = ArenaMap(local.welcome.arena)
     arena.view(lease.seg, lease.off, SIZE)[:] = np.random.default_rng(seq).integers(0, 256, SIZE, np.uint8)
-    local.send(ranks.encode_post(1, seq, 0, lease.seg, lease.off, SIZE, SIZE, SUM.encoded))
+    local.send(ranks.encode(Post(1, seq, 0, lease.seg, lease.off, SIZE, SIZE, SUM.encoded)))
 
 
 def finish(local: Local, seq: int) -> None:
     """Wait for the complete result and release it without reading it."""
     while not local.expect(Result).flags & FINAL:
         pass
-    local.send(ranks.encode_consumed(1, seq))
+    local.send(ranks.encode(Consumed(1, seq)))
 
 
 def test_peek_reports_rates_and_totals_for_each_peer(fleet: Fleet) -> None:

@@ -19,7 +19,7 @@ from frogzmq.fabric.daemon.monitoring.subscriber import Subscriber
 from frogzmq.fabric.keys.keys import load_or_create
 from frogzmq.fabric.keys.known_hosts import KnownHosts
 from frogzmq.fabric.wire import local
-from frogzmq.fabric.wire.messages.session import LeaseReply
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -37,7 +37,7 @@ def suspended(peer: Popen[str]) -> Iterator[None]:
 def lease(directory: Path) -> list[str]:
     """Lease shared memory, as a rank with a large tensor does, and return the arena's paths."""
     with Local(directory / "peer.sock") as rank:
-        rank.send(local.encode_lease(1, 1 << 20))
+        rank.send(local.encode(Lease(1, 1 << 20)))
         rank.expect(LeaseReply)
         with Local(directory / "peer.sock") as other:
             return list(other.welcome.arena)

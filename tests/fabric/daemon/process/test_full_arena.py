@@ -16,7 +16,7 @@ from frogzmq.errors import FrogError
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire import local as local_wire
 from frogzmq.fabric.wire.messages.groups import GroupOptions, JoinGroup, Member
-from frogzmq.fabric.wire.messages.session import LeaseReply
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply
 
 pytestmark = pytest.mark.integration
 
@@ -77,6 +77,6 @@ def test_missing_arena_directory_is_created(fleet: Fleet, tmp_path: Path) -> Non
     arena_dir = tmp_path / "new" / "directory"
     peer = fleet.start(config=f'arena_dir = "{arena_dir}"')
     with peer.local() as local:
-        local.send(local_wire.encode_lease(1, 1 << 20))
+        local.send(local_wire.encode(Lease(1, 1 << 20)))
         local.expect(LeaseReply)
         assert list(arena_dir.glob("*/*/arena.*"))

@@ -14,7 +14,7 @@ from support.peers.processes import ROOT, Fleet
 
 from frogzmq.fabric.runtime.directories import PRIVATE_SUBDIR
 from frogzmq.fabric.wire import local as local_wire
-from frogzmq.fabric.wire.messages.session import LeaseReply, LocalBye, Stop
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, LocalBye, Stop
 
 pytestmark = pytest.mark.integration
 
@@ -89,7 +89,7 @@ def test_second_peer_in_a_directory_exits_and_names_the_first(fleet: Fleet) -> N
 def test_new_peer_starts_after_the_previous_one_was_killed(fleet: Fleet) -> None:
     first = fleet.start()
     with first.local() as local:
-        local.send(local_wire.encode_lease(1, 1 << 20))
+        local.send(local_wire.encode(Lease(1, 1 << 20)))
         local.expect(LeaseReply)
     first.process.kill()
     first.process.wait()

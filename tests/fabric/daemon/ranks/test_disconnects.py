@@ -15,6 +15,7 @@ from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.errors import PeerUnreachable
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.wire import local as ranks
+from frogzmq.fabric.wire.messages.collectives import Explain
 from frogzmq.fabric.wire.messages.groups import Failed, GroupOptions, JoinGroup, LocalJoined, Member
 from frogzmq.fabric.wire.messages.session import LocalBye
 
@@ -57,7 +58,7 @@ def test_rank_gets_an_error_even_if_the_peer_has_unread_messages(fleet: Fleet) -
     client.connection.send(b"garbage" * 10)  # The peer replies with an error and closes the connection.
     for _ in range(50):  # Some of these requests are still unread at that point.
         try:
-            client.connection.send(ranks.encode_explain(1, 1))
+            client.connection.send(ranks.encode(Explain(1, 1)))
         except PeerUnreachable:
             break
     with pytest.raises(PeerUnreachable):

@@ -12,6 +12,7 @@ from support.peers.processes import Fleet
 from support.ranks.numpy_ranks import NumpyJob, NumpyRank
 
 from frogzmq.fabric.core.events import ANY_RANK
+from frogzmq.fabric.wire.messages.point_to_point import MessageBytes, ReceiveMessage, SendMessage
 
 pytestmark = pytest.mark.integration
 
@@ -176,16 +177,16 @@ def test_a_rank_that_breaks_the_protocol_is_disconnected(job: NumpyJob, fleet: F
         group = me.join(timeout_s=30)
         if me.rank == 0:
             datagrams = {
-                "skipped number": wire.encode_send_message(group.handle, 2, 0, 1, 0, 4, "uint8"),
-                "unknown rank": wire.encode_send_message(group.handle, 1, 0, 7, 0, 4, "uint8"),
-                "dtype": wire.encode_send_message(group.handle, 1, 0, 1, 0, 4, "nothing"),
-                "early bytes": wire.encode_message_bytes(group.handle, 1, 0, 1, 0, 0, 4),
-                "too many bytes": wire.encode_send_message(group.handle, 1, 0, 1, 0, 4, "uint8"),
-                "receive": wire.encode_receive_message(group.handle, 5, 1, 0, 4, "uint8"),
+                "skipped number": wire.encode(SendMessage(group.handle, 2, 0, 1, 0, 4, "uint8")),
+                "unknown rank": wire.encode(SendMessage(group.handle, 1, 0, 7, 0, 4, "uint8")),
+                "dtype": wire.encode(SendMessage(group.handle, 1, 0, 1, 0, 4, "nothing")),
+                "early bytes": wire.encode(MessageBytes(group.handle, 1, 0, 1, 0, 0, 4)),
+                "too many bytes": wire.encode(SendMessage(group.handle, 1, 0, 1, 0, 4, "uint8")),
+                "receive": wire.encode(ReceiveMessage(group.handle, 5, 1, 0, 4, "uint8")),
             }
             me.client.connection.send(datagrams[violation])
             if violation == "too many bytes":
-                me.client.connection.send(wire.encode_message_bytes(group.handle, 1, 0, 1, 0, 0, 5))
+                me.client.connection.send(wire.encode(MessageBytes(group.handle, 1, 0, 1, 0, 0, 5)))
         sink = np.zeros(4, np.uint8)
         return me.error_of(lambda: group.messages.receive(1 - me.rank, 0, "uint8", [sink]).wait())
 

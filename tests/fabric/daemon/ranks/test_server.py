@@ -22,10 +22,26 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire import local as ranks
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA
-from frogzmq.fabric.wire.messages.collectives import ExplainReply, Freed, Result
+from frogzmq.fabric.wire.messages.collectives import (
+    Consumed,
+    Explain,
+    ExplainReply,
+    Freed,
+    Post,
+    Ready,
+    Result,
+)
 from frogzmq.fabric.wire.messages.groups import Failed, Leave, LocalJoined
 from frogzmq.fabric.wire.messages.monitoring import Peek
-from frogzmq.fabric.wire.messages.session import Error, LeaseReply, LocalBye, LocalHello, LocalWelcome
+from frogzmq.fabric.wire.messages.session import (
+    Error,
+    Lease,
+    LeaseReply,
+    LocalBye,
+    LocalHello,
+    LocalWelcome,
+    ReleaseLease,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -65,19 +81,19 @@ def test_large_contributions_go_through_the_arena_and_are_freed(fleet: Fleet) ->
     both = form_group(peer)
     arenas = [ArenaMap(local.welcome.arena) for local in both]
     for value, (local, arena) in enumerate(zip(both, arenas, strict=True), 1):
-        local.send(ranks.encode_lease(value, count * 4))
+        local.send(ranks.encode(Lease(value, count * 4)))
         lease = local.expect(LeaseReply)
         arena.view(lease.seg, lease.off, count * 4)[:] = np.frombuffer(filled(value, count), np.uint8)
         half = count * 2
-        local.send(ranks.encode_post(1, 1, 0, lease.seg, lease.off, count * 4, half, descriptor.encoded))
-        local.send(ranks.encode_ready(1, 1, count * 4))
+        local.send(ranks.encode(Post(1, 1, 0, lease.seg, lease.off, count * 4, half, descriptor.encoded)))
+        local.send(ranks.encode(Ready(1, 1, count * 4)))
     for local, arena in zip(both, arenas, strict=True):
         result = local.expect(Result)
         while not result.flags & FINAL:
             result = local.expect(Result)
         got = arena.view(result.seg, result.off, result.total).view(np.float32)
         assert (got == 3).all()
-        local.send(ranks.encode_consumed(1, 1))
+        local.send(ranks.encode(Consumed(1, 1)))
     for local in both:
         assert local.expect(Freed).seq == 1
     for local in both:
@@ -105,7 +121,7 @@ def test_leases_of_a_killed_rank_are_reclaimed(fleet: Fleet) -> None:
         "import os, signal, sys; sys.path.insert(0, sys.argv[1] + '/tests'); "
         "from pathlib import Path; from support.peers.local import Local; "
         "from frogzmq.fabric.wire import local as ranks; from frogzmq.fabric.wire.messages import session; "
-        "l = Local(Path(sys.argv[2]), torch='2'); l.send(ranks.encode_lease(1, 8 << 20)); "
+        "l = Local(Path(sys.argv[2]), torch='2'); l.send(ranks.encode(ranks.session.Lease(1, 8 << 20))); "
         "l.expect(session.LeaseReply); print('leased', flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
     env = os.environ | {"PYTHONPATH": os.fspath(ROOT)}
@@ -154,10 +170,10 @@ GARBAGE = {
     "empty json": bytes([ranks.KINDS[LocalHello], 0]),
     "unknown kind": b"\xc8hello",
     "short struct": bytes([3, 1]),
-    "peer's own kind": ranks.encode_freed(1, 1),
+    "peer's own kind": ranks.encode(Freed(1, 1)),
     "too long": bytes([3]) + bytes(limits.DATAGRAM_BYTES + 100),
-    "unknown handle": ranks.encode_consumed(7, 1),
-    "foreign memory": ranks.encode_release_lease(0, 4096),
+    "unknown handle": ranks.encode(Consumed(7, 1)),
+    "foreign memory": ranks.encode(ReleaseLease(0, 4096)),
 }
 
 
@@ -198,12 +214,12 @@ def invalid_posts() -> dict[str, bytes]:
     float_bxor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.BXOR, "float32", (4,)).encoded
     inline = INLINE
     return {
-        "number skipped": ranks.encode_post(1, 5, inline, 0, 0, 16, 16, encoded, data),
-        "wrong size": ranks.encode_post(1, 1, inline, 0, 0, 12, 12, encoded, data[:12]),
-        "memory that is not leased": ranks.encode_post(1, 1, 0, 0, 0, 16, 16, encoded),
-        "missing contribution": ranks.encode_post(1, 1, NODATA, 0, 0, 0, 0, encoded),
-        "unsupported reduce op": ranks.encode_post(1, 1, inline, 0, 0, 16, 16, float_bxor, data),
-        "no descriptor": ranks.encode_post(1, 1, inline, 0, 0, 16, 16, b"[1", data),
+        "number skipped": ranks.encode(Post(1, 5, inline, 0, 0, 16, 16, encoded, data)),
+        "wrong size": ranks.encode(Post(1, 1, inline, 0, 0, 12, 12, encoded, data[:12])),
+        "memory that is not leased": ranks.encode(Post(1, 1, 0, 0, 0, 16, 16, encoded)),
+        "missing contribution": ranks.encode(Post(1, 1, NODATA, 0, 0, 0, 0, encoded)),
+        "unsupported reduce op": ranks.encode(Post(1, 1, inline, 0, 0, 16, 16, float_bxor, data)),
+        "no descriptor": ranks.encode(Post(1, 1, inline, 0, 0, 16, 16, b"[1", data)),
     }
 
 
@@ -237,7 +253,7 @@ def test_duplicate_rank_is_refused(fleet: Fleet) -> None:
 def test_oversized_lease_is_refused_with_the_requested_size(fleet: Fleet) -> None:
     peer = fleet.start(config='arena_bytes = "16MiB"')
     with peer.local() as local:
-        local.send(ranks.encode_lease(9, 1 << 30))
+        local.send(ranks.encode(Lease(9, 1 << 30)))
         error = local.expect(Error)
         assert (error.code, error.req) == ("StoreFull", 9)
         assert str(1 << 30) in error.text
@@ -261,7 +277,7 @@ def test_client_that_never_reads_does_not_block_the_others(fleet: Fleet) -> None
 def test_explain_names_the_missing_rank(fleet: Fleet) -> None:
     a, _ = form_group(fleet.start())
     a.post(1, SUM4, filled(1))
-    a.send(ranks.encode_explain(1, 1))
+    a.send(ranks.encode(Explain(1, 1)))
     assert "rank 1 is alive but has not called the operation" in a.expect(ExplainReply).text
 
 

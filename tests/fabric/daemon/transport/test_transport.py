@@ -20,7 +20,7 @@ from frogzmq.fabric.wire import frames, limits
 from frogzmq.fabric.wire import local as ranks
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import NODATA, Identity
-from frogzmq.fabric.wire.messages.collectives import Result
+from frogzmq.fabric.wire.messages.collectives import Post, Result
 from frogzmq.fabric.wire.messages.connections import Hello, Ping, Refuse, Welcome
 from frogzmq.fabric.wire.messages.groups import Failed, LocalJoined
 
@@ -96,7 +96,7 @@ def test_links_between_the_peers_of_one_machine_are_encrypted(fleet: Fleet) -> N
     a, b = form_group(one, fleet.start())
     descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     a.post(1, descriptor, bytes(range(16)))
-    b.send(ranks.encode_post(1, 1, NODATA, 0, 0, 0, 0, descriptor.encoded))
+    b.send(ranks.encode(Post(1, 1, NODATA, 0, 0, 0, 0, descriptor.encoded)))
     assert bytes(b.expect(Result).payload) == bytes(range(16))
     links = one.peek()["fabric"]["links"]
     assert [link["encrypted"] for link in links if link["up"] and link["peers"]] == [True]
