@@ -4,25 +4,18 @@ from __future__ import annotations
 
 import logging
 import sys
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from frogzmq.base.logs import log_routine
-from frogzmq.errors import (
-    DeadlineExceeded,
-    FrogError,
-    GroupBroken,
-    PeerUnreachable,
-    VersionMismatch,
-    from_code,
-)
+from frogzmq.errors import DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.fabric.client import lifecycle
 from frogzmq.fabric.client.connection import PeerConnection
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.handles import PendingReply
 from frogzmq.fabric.client.intranode import IntranodeOps
 from frogzmq.fabric.client.jobs import JobCalls
+from frogzmq.fabric.client.local_connection import LocalConnection
 from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.client.queries import PeerQueries
 from frogzmq.fabric.client.session import PeerSession
@@ -31,22 +24,14 @@ from frogzmq.fabric.keys.enrollment import enrollment_request
 from frogzmq.fabric.memory import shared_buffer
 from frogzmq.fabric.memory.arena import remove_stale_arena
 from frogzmq.fabric.memory.client import ArenaMap, BlocksInUse, LeasePool
-from frogzmq.fabric.runtime.control import hello
-from frogzmq.fabric.runtime.upgrade import is_older_release
 from frogzmq.fabric.wire import local
 from frogzmq.fabric.wire.limits import clip
-from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.collectives import IntranodeDone
 from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
-from frogzmq.fabric.wire.messages.session import Error, LocalBye, LocalWelcome, PeerStopping
+from frogzmq.fabric.wire.messages.session import Error, LocalBye, PeerStopping
 
 logger = logging.getLogger("frogzmq.client.client")
 
-HANDSHAKE_TIMEOUT_S = 10.0  # only a peer that is suspended takes longer to answer `LocalHello`
-# A peer that closes the connection during the handshake is about to exit, which can take seconds on a busy
-# machine. The client keeps reconnecting for this long.
-RECONNECT_TIMEOUT_S = 20.0
-RECONNECT_INTERVAL_S = 0.05
 # how long a dead peer may still hold its shared memory after the connection has closed
 ARENA_CLEANUP_TIMEOUT_S = 0.2
 JOIN_GRACE_S = 3.0  # added to a group's timeout, so that the peer's report of the missing ranks can arrive
@@ -97,8 +82,6 @@ class Client(PeerSession):
     def __init__(self, runtime_dir: Path | str | None = None, env: Mapping[str, str] | None = None) -> None:
         super().__init__()
         self._closed = False
-        explicit_dir = Path(runtime_dir) if runtime_dir is not None else None
-        self._upgrade_tried = False
         # describes an uncaught exception to the other ranks
         self.describe_error: Callable[[BaseException], str] = lifecycle.summarize_error
         self.jobs = JobCalls(self)
@@ -116,57 +99,19 @@ class Client(PeerSession):
             PeerStopping: self._on_stopping,
         }
         enrollment = enrollment_request(environment(env))
-        retry_until = time.monotonic() + RECONNECT_TIMEOUT_S
-        while not self._try_connect(lifecycle.directory_for_rank(env, explicit_dir), env, retry_until):
-            time.sleep(RECONNECT_INTERVAL_S)
-        lifecycle.register_client(self, env)
-        if enrollment is not None:
-            self.say(enrollment)
-
-    def _try_connect(self, directory: Path, env: Mapping[str, str] | None, retry_until: float) -> bool:
-        """Connect and do the handshake.
-
-        Return True once connected. Return False, so that the caller retries, if the peer was exiting or was
-        outdated.
-        """
-        self._handshake_reply = PendingReply()
-        self._handlers[LocalWelcome] = self._handshake_reply.resolve
+        # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
+        torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
+        opened = LocalConnection(runtime_dir, env, torch_version=torch_version)
+        self.welcome = opened.welcome
+        self.arena = ArenaMap([Path(path) for path in self.welcome.arena])
         self.connection = PeerConnection(
-            lifecycle.connect(directory, env), self._dispatch, self._tick, self._on_lost, self._on_due
+            opened.socket, self._dispatch, self._tick, self._on_lost, self._on_due
         )
         self.leases = LeasePool(self.connection.send)
         self.posted, self.given = (BlocksInUse(self.leases, self._resume) for _ in range(2))
-        try:
-            self.welcome = self._handshake(directory)
-            self.arena = ArenaMap([Path(path) for path in self.welcome.arena])
-        except BaseException as error:
-            hung_up = self.connection.lost is error and isinstance(error, PeerUnreachable)
-            self.connection.close(PeerUnreachable("The handshake with this machine's peer failed."))
-            if hung_up and time.monotonic() < retry_until:
-                return False
-            if not isinstance(error, VersionMismatch) or self._upgrade_tried:
-                raise
-        else:
-            if self._upgrade_tried or not is_older_release(self.welcome.who.version):
-                return True
-            self.say(LocalBye(clean=True, reason="its peer is outdated"))
-            self.connection.close(PeerUnreachable("This machine's peer runs an older release."))
-        self._upgrade_tried = True
-        lifecycle.replace_outdated(directory, env)
-        return False
-
-    def _handshake(self, directory: Path) -> LocalWelcome:
-        # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
-        torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
-        self.connection.send_json(hello(PROTOCOL, torch_version))
-        if not self.connection.wait_for(self._handshake_reply, time.monotonic() + HANDSHAKE_TIMEOUT_S):
-            raise self.connection.lost or PeerUnreachable(
-                f"This machine's peer ({directory}) did not answer. It may be suspended or overloaded."
-            )
-        if self._handshake_reply.error is not None:
-            raise self._handshake_reply.error
-        assert isinstance(self._handshake_reply.value, LocalWelcome)
-        return self._handshake_reply.value
+        lifecycle.register_client(self, env)
+        if enrollment is not None:
+            self.say(enrollment)
 
     # ------------------------------------------------------------------- groups
     def offer(self, request: JoinGroup) -> GroupHandle:
@@ -329,9 +274,7 @@ class Client(PeerSession):
 
     def _on_error(self, message: Error) -> None:
         error = from_code(message.code, message.text)
-        if not self._handshake_reply.done:
-            self._handshake_reply.resolve(error=error)
-        elif self.leases.on_refused(message.req, error):
+        if self.leases.on_refused(message.req, error):
             self._resume()
         else:
             logger.error("This machine's peer rejected a request (%s): %s", message.code, message.text)
@@ -351,7 +294,6 @@ class Client(PeerSession):
 
     def _on_lost(self, error: FrogError) -> None:
         """Fail everything that is waiting for the peer, and remove the shared memory of a dead peer."""
-        self._handshake_reply.resolve(error=error)
         self.jobs.fail_pending(error)
         for reply in list(self._pending_joins.values()):
             reply.resolve(error=error)

@@ -17,13 +17,12 @@ from typing import TypeVar
 from frogzmq.base.platform import forks, local_socket, polling
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.fabric.client.handles import PendingReply, Waitable, copy_error
-from frogzmq.fabric.runtime.control import unread_datagrams
+from frogzmq.fabric.runtime.control import SEND_TIMEOUT_S, stop_reason
 from frogzmq.fabric.wire import limits, local
 
 T = TypeVar("T")
 TICK_INTERVAL_S = 0.2  # how often an idle leader thread checks deadlines; each wake-up costs about 20 us
 POLL_INTERVAL_S = 0.02  # the background thread's shorter interval, used once `schedule_due` has been called
-SEND_TIMEOUT_S = 30  # the peer counts as lost if it does not read its socket for this long
 
 
 class PeerConnection:
@@ -38,7 +37,7 @@ class PeerConnection:
       op) needs replies to be processed even if no thread is waiting.
 
     Args:
-        sock: The connected socket.
+        sock: The connected socket, after the handshake.
         dispatch: Called by the leader for every message. It must not block or run user code.
         on_tick: Called by the leader with the current time, a few times a second.
         on_lost: Called once, with the error, when the connection is lost or closed.
@@ -81,7 +80,7 @@ class PeerConnection:
             self._sock.send(datagram)
         except OSError as error:
             closed = isinstance(error, ConnectionError)
-            reason = local.stop_reason(unread_datagrams(self._sock)) if closed else ""
+            reason = stop_reason(self._sock) if closed else ""
             raise (
                 self.peer_stopped(reason)
                 if reason
@@ -283,5 +282,5 @@ class PeerConnection:
 
 def _describe_socket_error(error: OSError, action: str) -> str:
     if isinstance(error, BlockingIOError):
-        return f"the peer has not read its socket for {SEND_TIMEOUT_S} s."
+        return f"the peer has not read its socket for {SEND_TIMEOUT_S:g} s."
     return f"{action} failed ({error.strerror or error})."

@@ -1,40 +1,34 @@
-"""A plain connection to this machine's peer, for processes and threads that are not ranks."""
+"""Connects a process to this machine's peer, which is started or replaced first if necessary."""
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.base.platform import forks, local_socket
-from frogzmq.errors import PeerUnreachable, VersionMismatch, from_code
+from frogzmq.errors import PeerUnreachable, VersionMismatch
 from frogzmq.fabric.client import lifecycle
 from frogzmq.fabric.config import runtime_dir as find_runtime_dir
-from frogzmq.fabric.runtime.control import hello
-from frogzmq.fabric.wire import limits, local
-from frogzmq.fabric.wire.messages import PROTOCOL
-from frogzmq.fabric.wire.messages.session import Error, KeepRunning, LocalWelcome, PeerStopping
+from frogzmq.fabric.runtime.control import BlockingConnection
+from frogzmq.fabric.runtime.upgrade import is_older_release
+from frogzmq.fabric.wire.messages.calls import CallResult
+from frogzmq.fabric.wire.messages.session import KeepRunning, LocalBye
 
+# A peer that closes the connection during the handshake is about to exit, which can take seconds on a busy
+# machine. Reconnecting continues for this long, and so does the wait for an answer.
 HANDSHAKE_TIMEOUT_S = 30.0
 RECONNECT_INTERVAL_S = 0.05
-RECEIVE_SLICE_S = 0.25  # the longest single wait, and so the precision of a timeout
-SEND_TIMEOUT_S = 30.0
 
 
-class LocalConnection:
-    """Connects to the peer, and starts one if none is running. Any thread may send, and one may receive.
+class LocalConnection(BlockingConnection):
+    """Connects to the peer, and starts one if none is running.
 
     A temporary peer keeps running while the connection is open. With ``persistent``, it also keeps running
-    afterward.
-
-    Attributes:
-        directory: The peer's runtime directory.
-        welcome: The peer's reply to the handshake.
+    afterward. A ``torch_version`` identifies a rank, whose ``Client`` then takes over the ``socket``.
 
     Raises:
         PeerUnreachable: The peer cannot be started, or does not answer.
+        VersionMismatch: The peer uses a different protocol version and cannot be replaced.
     """
 
     def __init__(
@@ -43,88 +37,39 @@ class LocalConnection:
         env: Mapping[str, str] | None = None,
         *,
         persistent: bool = False,
+        torch_version: str = "",
     ) -> None:
-        self._pid = forks.current_pid()
-        self._send_lock = forks.lock()
+        super().__init__(HANDSHAKE_TIMEOUT_S)
         explicit = Path(runtime_dir) if runtime_dir is not None else None
+        find_directory = lifecycle.directory_for_rank if torch_version else find_runtime_dir
         deadline = time.monotonic() + HANDSHAKE_TIMEOUT_S
-        replaced = False
+        may_replace = True
         while True:
-            self.directory = find_runtime_dir(env, explicit)
-            self._socket = lifecycle.connect(self.directory, env, persistent=persistent)
+            directory = find_directory(env, explicit)
+            sock = lifecycle.connect(directory, env, persistent=persistent)
             try:
-                self.welcome = self._handshake(persistent, deadline)
-                return
-            except BaseException as error:
-                self._socket.close()
-                if isinstance(error, VersionMismatch) and not replaced:
-                    replaced = True
-                    lifecycle.replace_outdated(self.directory, env)
-                elif not isinstance(error, PeerUnreachable) or time.monotonic() >= deadline:
+                self._handshake(directory, sock, torch_version=torch_version)
+                if not torch_version:
+                    self._keep_peer_running(persistent)
+                    return
+                # A rank also replaces an older release that has the same protocol.
+                if not may_replace or not is_older_release(self.welcome.who.version):
+                    return
+                self.send(LocalBye(clean=True, reason="its peer is outdated"))
+                self.close()
+            except VersionMismatch:
+                if not may_replace:
                     raise
-            time.sleep(RECONNECT_INTERVAL_S)  # the peer was exiting
-
-    def _handshake(self, persistent: bool, deadline: float) -> LocalWelcome:
-        self._assembler = local.Assembler(local.FROM_PEER)
-        local_socket.set_timeouts(self._socket, RECEIVE_SLICE_S, SEND_TIMEOUT_S)
-        self.send(hello(PROTOCOL))
-        welcome = self.receive(deadline - time.monotonic())
-        if isinstance(welcome, LocalWelcome):
-            if not welcome.ephemeral:
-                return welcome
-            self.send(KeepRunning(permanently=persistent))
-            if self.receive(deadline - time.monotonic()) is not None:
-                return welcome
-        raise PeerUnreachable(
-            f"This machine's peer ({self.directory}) did not answer. It may be suspended or overloaded."
-        )
-
-    def send(self, message: local.Json | bytes) -> None:
-        """Send a JSON message or an encoded datagram. Raises ``PeerUnreachable`` if the peer is gone."""
-        datagrams = [message] if isinstance(message, bytes) else local.encode_json(message)
-        try:
-            with self._send_lock:
-                for datagram in datagrams:
-                    self._socket.send(datagram)
-        except OSError as error:
-            raise self._lost(error.strerror or "it does not respond") from None
-
-    def receive(self, timeout_s: float) -> local.Datagram | None:
-        """Return the next message, or None after ``timeout_s``.
-
-        Raises:
-            FrogError: The peer has stopped or has rejected this connection, or ``shutdown`` was called.
-        """
-        deadline = time.monotonic() + timeout_s
-        while True:
-            try:
-                datagram = self._socket.recv(limits.DATAGRAM_BYTES + 1)
-            except (BlockingIOError, TimeoutError):
-                if time.monotonic() >= deadline:
-                    return None
+            except BaseException as error:
+                sock.close()
+                was_exiting = isinstance(error, PeerUnreachable) and self._has_hung_up
+                if not was_exiting or time.monotonic() >= deadline:
+                    raise
+                time.sleep(RECONNECT_INTERVAL_S)
                 continue
-            except OSError as error:
-                raise self._lost(error.strerror or repr(error)) from None
-            if not datagram:
-                raise self._lost("it closed the connection")
-            message = self._assembler.feed(datagram)
-            if isinstance(message, PeerStopping):
-                raise self._lost(f"it stopped ({message.reason})")
-            if isinstance(message, Error) and not message.req:
-                raise from_code(message.code, message.text)
-            if message is not None:
-                return message
+            may_replace = False
+            lifecycle.replace_outdated(directory, env)
 
-    def shutdown(self) -> None:
-        """End the connection, which wakes the receiving thread. Does nothing in a forked child."""
-        if forks.current_pid() == self._pid:
-            with suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        """Release the socket. If another thread receives, call ``shutdown`` and join that thread first."""
-        self.shutdown()
-        self._socket.close()
-
-    def _lost(self, reason: str) -> PeerUnreachable:
-        return PeerUnreachable(f"Lost the connection to this machine's peer: {reason}.")
+    def _keep_peer_running(self, permanently: bool) -> None:
+        if self.welcome.ephemeral:
+            self.request(KeepRunning(permanently=permanently), CallResult)

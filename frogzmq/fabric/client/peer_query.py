@@ -41,7 +41,7 @@ class PeerQuery(ControlConnection):
         older receipts that did not fit into the reply).
         """
         self._require_same_protocol()
-        return dict(self._request(Peek(receipts=True), PeekReply).snapshot)
+        return dict(self.request(Peek(receipts=True), PeekReply).snapshot)
 
     def examine(self, peer: str, size: int) -> dict[str, Any]:
         """Test the link to another peer by sending ``size`` bytes in each direction.
@@ -50,14 +50,14 @@ class PeerQuery(ControlConnection):
         there is no link.
         """
         self._require_same_protocol()
-        return dict(self._request(PathCheckRequest(peer=PeerId(peer), size=size), PathCheckReply).report)
+        return dict(self.request(PathCheckRequest(peer=PeerId(peer), size=size), PathCheckReply).report)
 
     def wait_for_exit(self, seconds: float) -> bool:
         """Sleep for ``seconds`` and return False, or return True as soon as the peer has exited.
 
         After True, the next query raises an error with the reason for the exit.
         """
-        return polling.wait_for(self._socket.fileno(), polling.READ, seconds)
+        return polling.wait_for(self.socket.fileno(), polling.READ, seconds)
 
     def _require_same_protocol(self) -> None:
         if self.protocol != PROTOCOL:

@@ -1,8 +1,8 @@
-"""A blocking connection to this machine's peer that works across protocol versions.
+"""Blocking connections to this machine's peer, and the handshake with which every connection starts.
 
-Every release understands the same ``LocalHello``, ``Peek`` and ``Stop`` messages, provided that the
-``LocalHello`` carries the peer's own protocol number. That is enough to see whether a peer of another release
-is idle, and to stop it.
+A ``ControlConnection`` works across protocol versions. Every release understands the same ``LocalHello``,
+``Peek`` and ``Stop`` messages, provided that the ``LocalHello`` carries the peer's own protocol number. That
+is enough to see whether a peer of another release is idle, and to stop it.
 """
 
 from __future__ import annotations
@@ -11,27 +11,31 @@ import json
 import os
 import platform
 import re
+import socket
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import frogzmq
-from frogzmq.base.platform import local_socket, processes
+from frogzmq.base.platform import forks, local_socket, processes
 from frogzmq.base.platform.shell import quote
 from frogzmq.base.types import Closable
-from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
+from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, VersionMismatch, WireError, from_code
 from frogzmq.fabric.runtime import directories, last_failure
 from frogzmq.fabric.wire import limits, local
+from frogzmq.fabric.wire.frames import parse_json
 from frogzmq.fabric.wire.messages import PROTOCOL, session
 from frogzmq.fabric.wire.messages.base import Identity
-from frogzmq.fabric.wire.messages.connections import PathCheckReply
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
 
-ReplyT = TypeVar("ReplyT", session.LocalWelcome, PeekReply, PathCheckReply, session.StopAnswer)
+ReplyT = TypeVar("ReplyT")
 
 ANSWER_TIMEOUT_S = 5.0  # a peer answers within milliseconds, but an overloaded machine may need seconds
 STOP_TIMEOUT_S = 10.0
+RECEIVE_SLICE_S = 0.25  # the longest single wait, and so the precision of a timeout
+SEND_TIMEOUT_S = 30.0  # the peer counts as lost if it does not read its socket for this long
 
 
 class NoPeerRunning(PeerUnreachable):
@@ -45,19 +49,124 @@ class PeerUsage(NamedTuple):
     has_job_state: bool  # whether it has process groups or store keys, which other machines may still need
 
 
-def hello(protocol: int, torch_version: str = "") -> session.LocalHello:
-    """Return this process's first message to a peer. It is not validated, so it may name any protocol."""
-    versions: dict[str, Any] = {"version": frogzmq.__version__, "python": platform.python_version()}
-    return session.LocalHello.model_construct(
-        protocol=protocol, pid=os.getpid(), torch=torch_version, **versions
-    )
+class BlockingConnection(Closable):
+    """Base class of the connections whose owner waits for messages. Any thread may send, and one may receive.
+
+    Attributes:
+        directory: The peer's runtime directory.
+        socket: The connected socket.
+        welcome: The peer's reply to the handshake.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s  # of a request
+        self._owner_pid = forks.current_pid()
+        self._send_lock = forks.lock()
+
+    def _handshake(
+        self,
+        directory: Path,
+        sock: local_socket.Connection,
+        protocol: int = PROTOCOL,
+        torch_version: str = "",
+    ) -> None:
+        """Take over a connected socket and greet the peer. The socket is closed if that fails."""
+        self.directory = directory
+        self.socket = sock
+        self._assembler = local.Assembler(local.FROM_PEER)
+        self._has_hung_up = False
+        # It is not validated, so that it may name any protocol.
+        hello = session.LocalHello.model_construct(
+            protocol=protocol,
+            pid=os.getpid(),
+            version=frogzmq.__version__,
+            torch=torch_version,
+            python=platform.python_version(),
+        )
+        try:
+            local_socket.set_timeouts(sock, RECEIVE_SLICE_S, SEND_TIMEOUT_S)
+            self.welcome = self.request(hello, session.LocalWelcome)
+        except BaseException:
+            sock.close()
+            raise
+
+    def send(self, message: local.Json | bytes) -> None:
+        """Send a JSON message or an encoded datagram. Raises ``PeerUnreachable`` if the peer is gone."""
+        datagrams = [message] if isinstance(message, bytes) else local.encode_json(message)
+        try:
+            with self._send_lock:
+                for datagram in datagrams:
+                    self.socket.send(datagram)
+        except OSError as error:
+            reason = stop_reason(self.socket) if isinstance(error, ConnectionError) else ""
+            raise self._hang_up(reason or error.strerror or "it does not respond") from None
+
+    def receive(self, timeout_s: float) -> local.Datagram | None:
+        """Return the next message, or None after ``timeout_s``.
+
+        Raises:
+            FrogError: The peer has stopped or has rejected this connection, or ``shutdown`` was called.
+        """
+        deadline = time.monotonic() + timeout_s
+        while True:
+            try:
+                datagram = self.socket.recv(limits.DATAGRAM_BYTES + 1)
+            except (BlockingIOError, ConnectionResetError):
+                # The kernel reports a reset once. The peer's last datagrams can still be read.
+                if time.monotonic() >= deadline:
+                    return None
+                continue
+            except OSError as error:
+                raise self._hang_up(error.strerror or repr(error)) from None
+            if not datagram:
+                raise self._hang_up("it closed the connection")
+            message = self._decode(datagram)
+            if isinstance(message, session.PeerStopping):
+                raise self._hang_up(message.reason)
+            if isinstance(message, session.Error) and not message.req:
+                raise from_code(message.code, message.text)
+            if message is not None:
+                return message
+
+    def request(self, message: local.Json, reply_type: type[ReplyT]) -> ReplyT:
+        """Send a request and return the first reply of type ``reply_type``."""
+        self.send(message)
+        deadline = time.monotonic() + self._timeout_s
+        while (reply := self.receive(deadline - time.monotonic())) is not None:
+            if isinstance(reply, reply_type):
+                return reply
+        raise self._timeout_error()
+
+    def shutdown(self) -> None:
+        """End the connection, which wakes the receiving thread. Does nothing in a forked child."""
+        if forks.current_pid() == self._owner_pid:
+            with suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Release the socket. If another thread receives, call ``shutdown`` and join that thread first."""
+        self.shutdown()
+        self.socket.close()
+
+    def _decode(self, datagram: bytes) -> local.Datagram | None:
+        return self._assembler.feed(datagram)
+
+    def _timeout_error(self) -> FrogError:
+        return PeerUnreachable(
+            f"This machine's peer ({self.directory}) did not answer. It may be suspended or overloaded."
+        )
+
+    def _hang_up(self, reason: str) -> PeerUnreachable:
+        """Note that the connection has ended, and return the error to raise."""
+        self._has_hung_up = True
+        return PeerUnreachable(f"Lost the connection to this machine's peer: {reason}.")
 
 
-class ControlConnection(Closable):
+class ControlConnection(BlockingConnection):
     """A connection to the peer in ``directory``; a context manager.
 
     ``protocol`` is the peer's protocol number. ``pid`` is its process id, or 0 if it is in another pid
-    namespace. ``welcome`` is its reply to the handshake.
+    namespace.
 
     Raises:
         NoPeerRunning: No peer listens there.
@@ -65,13 +174,13 @@ class ControlConnection(Closable):
     """
 
     def __init__(self, directory: Path, env: Mapping[str, str], timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+        super().__init__(timeout_s)
         self.directory = directory
         self._env = env
-        self._timeout_s = timeout_s
         self.protocol = PROTOCOL
         self._is_ephemeral = False  # whether the peer exits when its last job ends
         try:
-            self.welcome = self._open()
+            self._handshake(directory, self._connect(), self.protocol)
         except VersionMismatch as mismatch:
             # `theirs` is 0 in an error that the peer sent. Any other value means that the error was raised
             # here, because the peer's reply cannot be decoded, and a second attempt would not help.
@@ -82,25 +191,23 @@ class ControlConnection(Closable):
             if len(others) != 1:
                 raise
             self.protocol = others.pop()
-            self.welcome = self._open()
+            self._handshake(directory, self._connect(), self.protocol)
         self._is_ephemeral = self.welcome.ephemeral
-
-    def close(self) -> None:
-        self._socket.close()
+        self.pid = local_socket.credentials(self.socket).pid
 
     def peek(self) -> dict[str, Any]:
         """Return the peer's status (see ``daemon.monitoring.status``). Its keys depend on the protocol."""
-        return dict(self._request(Peek(), PeekReply).snapshot)
+        return dict(self.request(Peek(), PeekReply).snapshot)
 
     def usage(self) -> PeerUsage:
         """Ask the peer which processes and jobs are using it."""
         snapshot = self.peek()
         pids = sorted({row["pid"] for row in snapshot["processes"] if row["rank"]})
-        return PeerUsage(pids, bool(snapshot["groups"] or snapshot.get("stores")))
+        return PeerUsage(pids, bool(snapshot["groups"] or snapshot["stores"]))
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Ask the peer to stop, and wait until its process has exited."""
-        self._send(session.Stop())
+        self.send(session.Stop())
         self._await_exit(timeout_s)
 
     def stop_if_idle(self) -> bool:
@@ -110,8 +217,8 @@ class ControlConnection(Closable):
         rank of this release can start using that peer in between, because the peer refuses such ranks.
         """
         if self.protocol != PROTOCOL:
-            self._send(session.Stop())
-        elif not self._request(session.StopIfIdle(req=1), session.StopAnswer).stopping:
+            self.send(session.Stop())
+        elif not self.request(session.StopIfIdle(req=1), session.StopAnswer).stopping:
             return False
         self._await_exit(STOP_TIMEOUT_S)
         return True
@@ -126,16 +233,6 @@ class ControlConnection(Closable):
                     f"was asked to stop. To force it to exit, run: {processes.kill_command(pid)}"
                 )
             time.sleep(0.02)
-
-    def _open(self) -> session.LocalWelcome:
-        self._assembler = local.Assembler(local.FROM_PEER)
-        self._socket = self._connect()
-        try:
-            self.pid = local_socket.credentials(self._socket).pid
-            return self._request(hello(self.protocol), session.LocalWelcome)
-        except BaseException:
-            self._socket.close()
-            raise
 
     def _connect(self) -> local_socket.Connection:
         path = self.directory / directories.SOCKET_NAME
@@ -156,38 +253,6 @@ class ControlConnection(Closable):
             raise NoPeerRunning(f"No peer is running in {self.directory}. {detail}") from None
         except OSError as error:
             raise PeerUnreachable(f"Cannot reach the peer at {path}: {error.strerror or error}.") from None
-
-    def _send(self, message: local.Json) -> None:
-        try:
-            for datagram in local.encode_json(message):
-                self._socket.send(datagram)
-        except OSError as error:
-            reason = local.stop_reason(unread_datagrams(self._socket)) or error.strerror
-            raise self._exit_error(reason) from None
-
-    def _request(self, message: local.Json, reply_type: type[ReplyT]) -> ReplyT:
-        """Send a request and return the first reply of type ``reply_type``."""
-        self._send(message)
-        deadline = time.monotonic() + self._timeout_s
-        while time.monotonic() < deadline:
-            try:
-                datagram = self._socket.recv(limits.DATAGRAM_BYTES + 1)
-            except TimeoutError:
-                break
-            except ConnectionResetError:
-                continue  # the kernel reports the reset once; the peer's last datagrams can still be read
-            except OSError as error:
-                raise self._exit_error(error.strerror) from None
-            if not datagram:
-                raise self._exit_error("it closed the connection")
-            answer = self._decode(datagram)
-            if isinstance(answer, reply_type):
-                return answer
-            if isinstance(answer, session.Error):
-                raise from_code(answer.code, answer.text)
-            if isinstance(answer, session.PeerStopping):
-                raise self._exit_error(answer.reason)
-        raise self._timeout_error()
 
     def _timeout_error(self) -> DeadlineExceeded:
         return DeadlineExceeded(
@@ -214,23 +279,17 @@ class ControlConnection(Closable):
         except (ValueError, KeyError, TypeError) as error:
             raise WireError(f"The peer in {self.directory} sent an unreadable greeting: {error}") from None
 
-    def _exit_error(self, reason: str | None) -> PeerUnreachable:
-        """Return the error to raise after the peer has closed the connection."""
+    def _hang_up(self, reason: str) -> PeerUnreachable:
         if self._is_ephemeral and not last_failure.read(directories.state_dir(self.directory, self._env)):
             reason = "it was started by a job and exits when its last job ends"
         return PeerUnreachable(f"The peer in {self.directory} has exited: {reason}")
 
 
-def unread_datagrams(sock: local_socket.Connection) -> list[bytes]:
-    """Return what a peer sent before it closed the connection. Call it only after sending failed."""
-    datagrams: list[bytes] = []
-    for _ in range(2):
-        try:
+def stop_reason(sock: local_socket.Connection) -> str:
+    """Return the reason that a peer gave before it closed the connection, if any. This empties the socket."""
+    for _ in range(2):  # the kernel reports the reset once; the second attempt reads the datagrams
+        with suppress(OSError, WireError):
             while datagram := sock.recv(limits.DATAGRAM_BYTES + 1, local_socket.DONT_WAIT):
-                datagrams.append(datagram)
-        except ConnectionResetError:
-            continue  # the kernel reports the reset once; the second attempt reads the datagrams
-        except OSError:
-            pass
-        break
-    return datagrams
+                if datagram[0] == local.KINDS[session.PeerStopping]:
+                    return parse_json(session.PeerStopping, datagram[2:]).reason
+    return ""

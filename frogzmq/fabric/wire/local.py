@@ -14,8 +14,7 @@ Encoding trusts its caller. ``Assembler`` validates its input and raises ``WireE
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable
 from functools import cache, reduce
 from typing import TypeAlias, cast
 
@@ -168,15 +167,6 @@ class ChunkAssembler:
             return None
         parts, self._parts, self._chunk = self._parts, [], None
         return b"".join(parts)
-
-
-def stop_reason(datagrams: Iterable[bytes]) -> str:
-    """Return the reason from the ``PeerStopping`` among a peer's last datagrams; empty if there is none."""
-    for datagram in datagrams:
-        with suppress(WireError):
-            if isinstance(message := Assembler(FROM_PEER).feed(datagram), session.PeerStopping):
-                return message.reason
-    return ""
 
 
 @cache

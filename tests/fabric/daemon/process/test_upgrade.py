@@ -1,4 +1,4 @@
-"""After an upgrade, an idle peer of an older release is replaced. The tests run the real older releases."""
+"""After an upgrade, an idle peer of an older release is replaced. The tests run the real release 0.13.0."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.running.forked import COLD
 from support.running.waiting import wait_until
 
 import frogzmq
-from frogzmq.base.platform import PORTABLE, processes
+from frogzmq.base.platform import processes
 from frogzmq.errors import VersionMismatch
 from frogzmq.fabric.client.client import Client
 from frogzmq.fabric.runtime import directories, process, upgrade
@@ -27,7 +27,7 @@ from frogzmq.fleet.remote.worker.lock import OTHER_PROTOCOL_TEXT, has_worker_wit
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
-RELEASES = {"0.1.0": "ea9c78a", "0.2.0": "fedf5f8", "0.3.0": "40b371b", "0.3.0-last": "a890056"}
+OLD_RELEASE = "927c0397"
 USER_SERVICE = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/frogzmq-peer.service\n"
 SYSTEMCTL = """#!/bin/sh
 echo "$XDG_RUNTIME_DIR $*" >> "$HOME/systemctl.log"
@@ -37,27 +37,17 @@ PYTHONPATH="{source}" "{python}" -P -m {module} < /dev/null > /dev/null 2>&1 &
 
 
 @pytest.fixture(scope="module")
-def sources(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, str]]:
-    """For each release, the environment variables that make Python import it."""
-    if PORTABLE:
-        pytest.skip("older releases have only the Linux implementation")
-    environments = {}
-    for version, commit in RELEASES.items():
-        archive = subprocess.run(
-            ["git", "archive", commit, "frogzmq"], cwd=ROOT, capture_output=True, check=False
-        )
-        if archive.returncode:
-            pytest.skip("needs the repository's history")
-        directory = tmp_path_factory.mktemp("release")
-        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-            tar.extractall(directory, filter="data")
-        environments[version] = {"PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
-    return environments
-
-
-@pytest.fixture
-def old_release(sources: dict[str, dict[str, str]]) -> dict[str, str]:
-    return sources["0.2.0"]
+def old_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The environment variables that make Python import the older release."""
+    archive = subprocess.run(
+        ["git", "archive", OLD_RELEASE, "frogzmq"], cwd=ROOT, capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip("needs the repository's history")
+    directory = tmp_path_factory.mktemp("release")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(directory, filter="data")
+    return {"PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
 
 
 def start_relabeled_peer(user: Account, version: str, protocol: int) -> subprocess.Popen[str]:
@@ -76,30 +66,16 @@ def fake_cgroup(monkeypatch: pytest.MonkeyPatch, cgroup: str) -> None:
     monkeypatch.setattr(processes, "control_groups_of", lambda pid: cgroup.splitlines())
 
 
-@pytest.mark.parametrize("version", RELEASES)
 def test_idle_peer_is_replaced_by_a_persistent_one_with_the_same_settings(
-    user: Account, sources: dict[str, dict[str, str]], version: str
+    user: Account, old_release: dict[str, str]
 ) -> None:
     (user.root / "own.toml").write_text(f'{LOOPBACK}name = "kept"\n')
-    peer = user.start_peer(user.login | sources[version], user.login_runtime, "--config", "own.toml")
+    peer = user.start_peer(user.login | old_release, user.login_runtime, "--config", "own.toml")
     ranks = [user.python(user.login, "report.py") for _ in range(2)]
     first, second = (user.report(user.finish(rank)) for rank in ranks)
     assert first["pid"] == second["pid"]
     assert (first["version"], first["name"], first["ephemeral"]) == (frogzmq.__version__, "kept", False)
     assert f"kept ({first['peer']})" in user.finish(peer)
-
-
-def test_a_cron_job_replaces_the_login_shells_peer(
-    user: Account, old_release: dict[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    session = user.root / "run" / str(os.getuid())
-    session.mkdir(mode=0o700)
-    monkeypatch.setattr(directories, "LOGIN_RUNTIME_ROOT", session.parent)
-    monkeypatch.setattr("tempfile.tempdir", user.cron["TMPDIR"])
-    peer = user.start_peer(user.cron | old_release | {"XDG_RUNTIME_DIR": str(session)}, session / "frogzmq")
-    client = Client(env=user.cron)
-    client.close()
-    assert f"({client.welcome.who.peer}) ready" in user.finish(peer)
 
 
 @pytest.mark.parametrize("command", ["invite", "peer"])
@@ -143,10 +119,8 @@ def test_a_worker_replaces_an_outdated_peer_and_keeps_its_lock(user: Account, pr
     user.finish(worker)
 
 
-def test_a_worker_that_outlives_an_upgrade_is_reported(
-    user: Account, sources: dict[str, dict[str, str]]
-) -> None:
-    old_env = user.login | sources["0.3.0-last"]
+def test_a_worker_that_outlives_an_upgrade_is_reported(user: Account, old_release: dict[str, str]) -> None:
+    old_env = user.login | old_release
     peer = user.start_peer(old_env, user.login_runtime)
     worker = user.python(old_env, "-m", "frogzmq", "worker")
     assert any("runs jobs from" in line for line in worker.stdout)
