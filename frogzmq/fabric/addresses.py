@@ -20,7 +20,7 @@ import psutil
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.core.connections.routes import Route
 
-logger = logging.getLogger("frogzmq.addresses")
+logger = logging.getLogger(__name__)
 
 # Addresses reserved for documentation, used to look up the route to the internet. No packet is sent to them.
 _INTERNET_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}

@@ -20,7 +20,7 @@ from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.messages.calls import CallResult, FinishCall, IncomingCall, Serve, StartCall
 from frogzmq.fabric.wire.messages.monitoring import WriteEvent
 
-logger = logging.getLogger("frogzmq.client.calls")
+logger = logging.getLogger(__name__)
 
 Handler: TypeAlias = Callable[[PeerId, bytes], bytes]
 PEER_GRACE_S = 5.0  # The peer enforces a call's timeout. This much later, the peer itself counts as stuck.

@@ -30,7 +30,7 @@ from frogzmq.fabric.wire.messages.collectives import IntranodeDone
 from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
 from frogzmq.fabric.wire.messages.session import Error, LocalBye, PeerStopping
 
-logger = logging.getLogger("frogzmq.client.client")
+logger = logging.getLogger(__name__)
 
 # how long a dead peer may still hold its shared memory after the connection has closed
 ARENA_CLEANUP_TIMEOUT_S = 0.2

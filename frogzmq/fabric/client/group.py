@@ -47,7 +47,7 @@ from frogzmq.fabric.wire.messages.collectives import (
 )
 from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalSites
 
-logger = logging.getLogger("frogzmq.client.group")
+logger = logging.getLogger(__name__)
 
 # Bytes copied into the arena between two `Ready` messages, which report the progress to the peer. Copying
 # this much takes far longer than sending the message (20 us), yet it is only a small fraction of a large

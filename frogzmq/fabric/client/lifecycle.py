@@ -58,7 +58,7 @@ from frogzmq.fabric.store import space
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.reports import quote_private
 
-logger = logging.getLogger("frogzmq.client.lifecycle")
+logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 30.0  # for a new peer to open its socket, which takes 0.3 to 0.7 s on two shared cores
 MAX_QUOTED_LOG_LINES = 15

@@ -45,7 +45,7 @@ from frogzmq.fabric.wire.messages.store import (
     StoreRefreshed,
 )
 
-logger = logging.getLogger("frogzmq.store")
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ChunkReader: TypeAlias = Callable[[str], "tuple[Buffer, str] | None"]

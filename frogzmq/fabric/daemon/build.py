@@ -62,7 +62,7 @@ from frogzmq.fabric.wire.messages.connections import Bye
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply, WriteEvent
 from frogzmq.fabric.wire.messages.session import Stop, StopAnswer, StopIfIdle
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 Handler = TypeVar("Handler")
 

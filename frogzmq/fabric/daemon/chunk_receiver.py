@@ -21,7 +21,7 @@ from frogzmq.fabric.daemon.workers import ChunkTasks
 from frogzmq.fabric.wire.blocks import SparseChunk
 from frogzmq.fabric.wire.frames import ChunkHeader
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 
 class EncodedChunk(NamedTuple):

@@ -38,7 +38,7 @@ if TYPE_CHECKING:  # these need numpy
     from frogzmq.fabric.memory.message_buffers import MessageBuffers
     from frogzmq.fabric.memory.op_buffers import DataPlane
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 EffectHandlers: TypeAlias = dict[type, Callable[[Any], None]]  # by the type of the effect
 

@@ -28,7 +28,7 @@ from frogzmq.fabric.runtime import directories, last_failure, process, upgrade
 from frogzmq.fabric.runtime.control import ControlConnection
 from frogzmq.fabric.store import settings as store_settings
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 CLAIM_TIMEOUT_S = 1.0  # how long to wait for another peer, which may be stopping
 HANDOVER_TIMEOUT_S = 20.0

@@ -32,7 +32,7 @@ from frogzmq.fabric.addresses import tcp_endpoint
 from frogzmq.fabric.daemon.transport.connect import start_connect
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 
-log = logging.getLogger("frogzmq.transport")
+log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 1.0  # time between two readings of the connections, and between probes of a machine
 PROBE_POLL_INTERVAL_S = 0.2  # how often running probes are polled

@@ -22,7 +22,7 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.jobs import JobNote
 from frogzmq.fabric.wire.messages.pairing import AdmitMachines, Enroll
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.5
 MAX_NOTES = 16  # remembered per admission, so that they are not repeated

@@ -29,7 +29,7 @@ from frogzmq.fabric.wire.messages.base import Identity, Message
 from frogzmq.fabric.wire.messages.connections import Refuse
 from frogzmq.fabric.wire.messages.pairing import HostRecord, HostRecords, TokenJoined
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 1.0  # how often the file's modification time is checked (2 us)
 SAVE_RETRY_MAX_S = 60.0  # longest backoff while the file cannot be written

@@ -34,7 +34,7 @@ from frogzmq.fabric.daemon.transport.transport import Transport
 from frogzmq.fabric.daemon.workers import WorkerThreads
 from frogzmq.fabric.wire.messages.base import Identity
 
-log = logging.getLogger("frogzmq.lan")
+log = logging.getLogger(__name__)
 
 SERVICE = "_frogzmq._tcp.local."
 MAX_INTERFACES = 8

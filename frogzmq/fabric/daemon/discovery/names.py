@@ -13,7 +13,7 @@ from frogzmq.fabric.daemon.discovery.known_hosts import POLL_INTERVAL_S, KnownHo
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.connections import Hello
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 
 class MachineNames:

@@ -16,7 +16,7 @@ from frogzmq.fabric.keys.keys import peer_id_of
 from frogzmq.fabric.ssh.logins import Login, read_logins
 from frogzmq.fabric.ssh.tunnel import Tunnel
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.25
 IDLE_POLL_INTERVAL_S = 1.0  # while there is no tunnel

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from frogzmq.fabric.daemon.transport.network import PeerNetwork
     from frogzmq.fabric.wire.reports import MachineUpdate
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 STATE_POLL_INTERVAL_S = 0.5  # how often the state is polled for changes; an idle event loop adds up to 0.5 s
 OPS_POLL_INTERVAL_S = 0.05  # how often operations are polled; a group remembers only its last eight

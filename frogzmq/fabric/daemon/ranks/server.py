@@ -65,7 +65,7 @@ from frogzmq.fabric.wire.messages.session import LeaseReply
 if TYPE_CHECKING:  # needs numpy
     from frogzmq.fabric.memory.shared_buffer import SharedBuffer
 
-log = logging.getLogger("frogzmq.ranks")
+log = logging.getLogger(__name__)
 
 MAX_OUTBOX_BYTES = 32 << 20  # a process with a larger backlog is not reading, and is disconnected
 OUTBOX_BYTES_PER_GROUP = 2 * limits.OPS_IN_FLIGHT * (limits.INLINE_BYTES + 64)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from frogzmq.fabric.store.disk import Store, StoreEntry
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 

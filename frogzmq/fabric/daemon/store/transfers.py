@@ -24,7 +24,7 @@ from frogzmq.fabric.wire.frames import Buffer, ChunkHeader
 from frogzmq.fabric.wire.messages import store
 from frogzmq.fabric.wire.messages.store import FetchedFragment, OfferedChunkRequest
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 INLINE_HASH_BYTES = 64 << 10  # hashing this much takes less time than the handoff to a worker thread
 MAX_UNVERIFIED = 1024  # chunks; more than the windows of all sources allow

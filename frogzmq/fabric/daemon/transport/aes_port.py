@@ -35,7 +35,7 @@ from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.blocks import SparseChunk
 from frogzmq.fabric.wire.frames import SEALED_PREFIX
 
-log = logging.getLogger("frogzmq.fabric")
+log = logging.getLogger(__name__)
 
 # The latest chunk numbers that are remembered for each key. A chunk that is overtaken by more than this many
 # is rejected like a replay, and requested again.
@@ -186,9 +186,8 @@ class AesPort:
         sender.recent.pop(number, None)
 
     def snapshot(self) -> dict[str, int]:
-        """Return the port's counters for ``peek``. The constant ones remain because scripts may read them."""
-        counters = {"garbage": self.num_invalid, "unvouched": self.num_unauthorized}
-        return {"vouches": 0, "early": 0, "early_bytes": 0, **counters}
+        """Return the port's counters for ``peek``."""
+        return {"garbage": self.num_invalid, "unvouched": self.num_unauthorized}
 
 
 def _decode(chunk: AesChunk) -> memoryview | SparseChunk:

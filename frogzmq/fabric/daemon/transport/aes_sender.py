@@ -28,7 +28,7 @@ from frogzmq.fabric.daemon.transport.sockets import (
 from frogzmq.fabric.wire import frames as codec
 from frogzmq.fabric.wire.messages.connections import Welcome
 
-log = logging.getLogger("frogzmq.fabric")
+log = logging.getLogger(__name__)
 
 # Encrypted copies that may be queued per connection. Further chunks use the CURVE lanes, so this is high
 # enough for flow control to be the usual limit.

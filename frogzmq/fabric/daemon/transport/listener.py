@@ -46,7 +46,7 @@ from frogzmq.fabric.wire.messages.base import Identity, Message
 from frogzmq.fabric.wire.messages.connections import Hello, Pong, Refuse, Welcome
 from frogzmq.fabric.wire.messages.pairing import TokenJoin
 
-log = logging.getLogger("frogzmq.auth")
+log = logging.getLogger(__name__)
 
 # ZAP is ZeroMQ's authentication protocol. Without encryption, listeners have no domain and skip it.
 ZAP_DOMAIN = b"frogzmq"

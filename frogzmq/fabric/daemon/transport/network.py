@@ -33,7 +33,7 @@ from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.connections import Pong
 
-log = logging.getLogger("frogzmq.peer")
+log = logging.getLogger(__name__)
 
 HASHING_BPS = 3e9  # On a faster link, hashing and copying a block at both ends takes longer than sending it.
 FAST_LINK_TTL_S = 600.0  # A link counts as that fast for this long after it has carried that rate.

@@ -42,7 +42,7 @@ from frogzmq.fabric.daemon.transport.relay_listener import RelayListener
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
 
-log = logging.getLogger("frogzmq.relay")
+log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 1024
 HEARTBEAT_INTERVAL_S = 2.0

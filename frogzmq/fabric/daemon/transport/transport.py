@@ -54,7 +54,7 @@ from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.messages.base import Message
 from frogzmq.fabric.wire.messages.connections import Hello, Refuse, Welcome
 
-log = logging.getLogger("frogzmq.fabric")
+log = logging.getLogger(__name__)
 
 # Chunks up to this size use the control connection, so they overtake larger ones.
 SMALL_CHUNK_BYTES = 32 << 10
