@@ -23,6 +23,7 @@ from pydantic.fields import FieldInfo
 
 from frogzmq.fabric.wire import blocks, frames, limits, local, messages
 from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
+from frogzmq.fabric.wire.messages import stopping
 from frogzmq.fabric.wire.messages.base import Identity, Packed
 from frogzmq.fabric.wire.messages.groups import GroupOptions, Loss, Member
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatPart
@@ -30,7 +31,6 @@ from frogzmq.fabric.wire.messages.jobs import Participant, RoundParticipant
 from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOutcome
 from frogzmq.fabric.wire.messages.monitoring import MetricUpdate
 from frogzmq.fabric.wire.messages.pairing import HostRecord
-from frogzmq.fabric.wire.messages.stopping import StoppingMember
 from frogzmq.fabric.wire.messages.store import Holding
 
 TARGET = Path(__file__).resolve().parents[2] / "docs" / "development" / "protocol.md"
@@ -284,7 +284,12 @@ def peer_part() -> Iterator[str]:
         KeyValueOutcome,
         RoundParticipant,
         MetricUpdate,
-        StoppingMember,
+        stopping.MembersQuery,
+        stopping.MembersAnswer,
+        stopping.StoppingMember,
+        stopping.MemberStop,
+        stopping.MemberLeftNotice,
+        stopping.WorkerStop,
         HostRecord,
         Holding,
         Heartbeat,

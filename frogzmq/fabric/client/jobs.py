@@ -18,14 +18,18 @@ from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, TypeVar
 
+from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.fabric.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
 from frogzmq.fabric.client.handles import PendingReply, copy_error
 from frogzmq.fabric.client.session import PeerSession
 from frogzmq.fabric.config import QUEUED_JOB_VARIABLE, environment
 from frogzmq.fabric.wire import local
+from frogzmq.fabric.wire.frames import parse_json
 from frogzmq.fabric.wire.limits import MAX_JOB_ADDRESSES, MAX_PENDING_CALLS, clip
-from frogzmq.fabric.wire.messages import jobs
+from frogzmq.fabric.wire.messages import jobs, stopping
+from frogzmq.fabric.wire.messages.base import WireModel
+from frogzmq.fabric.wire.messages.calls import CallResult, StartCall
 from frogzmq.fabric.wire.messages.heartbeats import HeartbeatReceived
 from frogzmq.fabric.wire.messages.key_value import (
     KeyValueCall,
@@ -33,12 +37,7 @@ from frogzmq.fabric.wire.messages.key_value import (
     KeyValueReply,
     KeyValueRequest,
 )
-from frogzmq.fabric.wire.messages.stopping import (
-    MemberLeftNotice,
-    TeamStopNotice,
-    TeamStopReply,
-    TeamStopRequest,
-)
+from frogzmq.fabric.wire.messages.stopping import MemberLeftNotice
 
 DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
 # Added to a call's own timeout, so that the peer's more specific error can arrive first. That error says
@@ -48,6 +47,8 @@ REPLY_GRACE_S = 8.0
 # note every few seconds. After this long without a note, the peer is assumed to be stuck.
 STANDBY_NOTE_TIMEOUT_S = 20.0
 QUERY_TIMEOUT_S = 5.0
+STOP_CALL_TIMEOUT_S = 60.0  # of a call that asks a member to stop, and waits until it has left
+STOP_RENEWAL_S = 20.0  # The next such call starts after this long, so that one is always pending.
 JOB_NAME_CHARS = 64
 SCRIPT_NAME_CHARS = 48  # leaves room for "team ", and for a launch's id or a digest of the arguments
 
@@ -155,8 +156,8 @@ class JobCalls:
         on_note: Called with status text for the user, such as which machines are still missing.
         on_participant_left: Called when another participant leaves the round or fails.
         on_heartbeat: Called with the heartbeat of a team member.
-        on_stop: Called on a team member with the name of the machine on which ``frogzmq stop`` runs. It is
-            called repeatedly until the member leaves.
+        on_stop: Called on a team member with the name of the machine on which ``frogzmq stop`` runs. It may
+            be called repeatedly.
         on_member_left: Called when a member that ``stop_team`` has reached leaves its job or fails.
         has_team: Whether a ``num_waiting`` call has found that the workers started by this process (a
             launcher) train as a ``Team``. Once True, it stays True.
@@ -174,8 +175,9 @@ class JobCalls:
         self.on_heartbeat: Callable[[HeartbeatReceived], None] = lambda heartbeat: None
         self.on_stop: Callable[[str], None] = lambda requester_name: None
         self.on_member_left: Callable[[MemberLeftNotice], None] = lambda notice: None
+        self._stop_calls: dict[int, tuple[stopping.StoppingMember, float]] = {}  # with their start times
         self.has_team = False
-        kinds = [kind for kind in local.KINDS if issubclass(kind, jobs.JobJson)]
+        kinds = [kind for kind in local.KINDS if issubclass(kind, (jobs.JobJson, CallResult))]
         self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._on_message)
 
     # -------------------------------------------------------------------------- jobs
@@ -229,14 +231,32 @@ class JobCalls:
         self.has_team |= status.team
         return status.waiting
 
-    def stop_team(self, job: str) -> TeamStopReply:
+    def stop_team(self, job: str) -> stopping.MembersAnswer:
         """Ask the members of a team to write a checkpoint and stop, and return the members that remain.
 
-        Delivery is not guaranteed, so repeat the call until they have left.
+        Repeat the call until they have left, because members may join or become reachable later.
         """
-        return self._query(TeamStopRequest(req=self._allocate_req(), job=job), TeamStopReply)
+        me = self._client.welcome.who.peer
+        query = self._new_call(me, stopping.LIST_MEMBERS, stopping.MembersQuery(job=job), QUERY_TIMEOUT_S)
+        result = self._query(query, CallResult)
+        if result.code:
+            raise from_code(result.code, result.text)
+        answer = parse_json(stopping.MembersAnswer, result.body)
+        now = time.monotonic()
+        asked = {member for member, at in list(self._stop_calls.values()) if now < at + STOP_RENEWAL_S}
+        for member in answer.members:
+            if member.reachable and member not in asked:
+                request = stopping.MemberStop(id=member.id)
+                call = self._new_call(member.peer, stopping.STOP_MEMBER, request, STOP_CALL_TIMEOUT_S)
+                self._stop_calls[call.req] = member, now
+                self._client.connection.send_json(call)
+        return answer
 
-    def _query(self, request: jobs.JobStatusRequest | TeamStopRequest, reply_type: type[ReplyT]) -> ReplyT:
+    def _new_call(self, peer: PeerId, service: str, request: WireModel, timeout_s: float) -> StartCall:
+        body = request.model_dump_json().encode()
+        return StartCall(req=self._allocate_req(), peer=peer, service=service, body=body, timeout_s=timeout_s)
+
+    def _query(self, request: jobs.JobStatusRequest | StartCall, reply_type: type[ReplyT]) -> ReplyT:
         req, reply = self._send(request)
         try:
             self._wait(reply, QUERY_TIMEOUT_S)
@@ -287,9 +307,7 @@ class JobCalls:
             self._next_req = req % 0xFFFFFFFF + 1
         return req
 
-    def _send(
-        self, message: jobs.JobStatusRequest | KeyValueRequest | TeamStopRequest
-    ) -> tuple[int, PendingReply]:
+    def _send(self, message: jobs.JobStatusRequest | KeyValueRequest | StartCall) -> tuple[int, PendingReply]:
         reply = self._replies[message.req] = PendingReply()
         self._client.connection.send_json(message)
         return message.req, reply
@@ -299,7 +317,7 @@ class JobCalls:
         self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 
     # -------------------------------- message handlers (run in the thread that is reading the socket)
-    def _on_message(self, message: jobs.JobJson) -> None:
+    def _on_message(self, message: jobs.JobJson | CallResult) -> None:
         match message:
             case jobs.JobFormed():
                 self._join_reply.resolve(message)
@@ -315,11 +333,15 @@ class JobCalls:
                 self.on_participant_left(message)
             case HeartbeatReceived():
                 self.on_heartbeat(message)
-            case TeamStopNotice():
+            case jobs.TeamStopNotice():
                 self.on_stop(message.requester)
-            case MemberLeftNotice():
-                self.on_member_left(message)
-            case jobs.JobStatusReply() | KeyValueReply() | TeamStopReply():
+            case CallResult() if message.req in self._stop_calls:
+                member, _ = self._stop_calls.pop(message.req)
+                if not message.code:  # otherwise the next `stop_team` calls again
+                    notice = parse_json(MemberLeftNotice, message.body)
+                    if notice.peer == member.peer:
+                        self.on_member_left(notice)
+            case jobs.JobStatusReply() | KeyValueReply() | CallResult():
                 self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
 
     def fail_pending(self, error: FrogError) -> None:

@@ -22,7 +22,7 @@ from frogzmq.fabric.wire.messages.collectives import Explain, ExplainReply, Free
 from frogzmq.fabric.wire.messages.groups import Leave
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
 from frogzmq.fabric.wire.messages.point_to_point import MessageDone
-from frogzmq.fabric.wire.messages.session import LeaseReply
+from frogzmq.fabric.wire.messages.session import LeaseReply, LocalWelcome
 
 
 class SessionGroup(Protocol):
@@ -35,6 +35,7 @@ class SessionGroup(Protocol):
 class PeerSession:
     """The base class of ``Client``: the state that a process's groups, messages and jobs share."""
 
+    welcome: LocalWelcome
     connection: PeerConnection
     leases: LeasePool
     posted: BlocksInUse  # arena blocks that hold the inputs of collectives

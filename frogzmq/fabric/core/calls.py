@@ -1,6 +1,7 @@
 """Routes request/reply calls between processes on different machines.
 
 A process registers a *service* by name with its peer. Any process on a connected machine can then call it.
+The peer provides some services itself, as if it were a process with the connection ``PEER_ITSELF``.
 Bodies are opaque bytes. The caller's peer retransmits a request until it has a reply, and the receiving peer
 recognizes duplicates while the call is running and for a while afterward.
 """
@@ -8,6 +9,7 @@ recognizes duplicates while the call is running and for a while afterward.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, Protocol, TypeAlias
@@ -24,6 +26,7 @@ MAX_RETRANSMIT_S = 8.0
 REPLY_RETENTION_S = 120.0
 MAX_RETAINED_BYTES = 8 << 20
 REPLY_OVERHEAD_BYTES = 512
+PEER_ITSELF = ConnId(0)
 
 
 class ToPeer(NamedTuple):
@@ -81,11 +84,11 @@ class _Incoming:
 class CallRouter:
     """The calls of one peer. Every method appends its effects to ``out``."""
 
-    def __init__(self, me: PeerId, instance: str, links: Links) -> None:
+    def __init__(self, me: PeerId, instance: str, links: Links, own_services: Iterable[str] = ()) -> None:
         self._me = me
         self._instance = instance
         self._links = links
-        self._services: dict[str, ConnId] = {}
+        self._services = dict.fromkeys(own_services, PEER_ITSELF)
         self._numbers = count(1)
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: dict[int, _Incoming] = {}
@@ -159,11 +162,12 @@ class CallRouter:
             return
         conn = self._services.get(request.service)
         name = self._links.name_of(self._me)
+        limit = limits.PENDING_CALLS if conn == PEER_ITSELF else limits.CALLS_PER_CALLER
         if conn is None or not (peer == self._me or self._links.may_call(peer, conn)):
             text = f"No process on {name} provides {request.service!r}."
             self._reply(key, b"", "ServiceUnavailable", text, now, out)
-        elif sum(call.key[0] == peer for call in self._incoming.values()) >= limits.CALLS_PER_CALLER:
-            text = f"{name} is already handling {limits.CALLS_PER_CALLER} calls from this machine."
+        elif sum(call.key[0] == peer and call.conn == conn for call in self._incoming.values()) >= limit:
+            text = f"{name} is already handling {limit} calls from this machine."
             self._reply(key, b"", "PeerUnreachable", text, now, out)
         else:
             number = next(self._numbers)

@@ -14,6 +14,7 @@ from frogzmq.fabric.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.fabric.core.plan.local import LocalPlan
 from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.calls import FinishCall
 from frogzmq.fabric.wire.messages.collectives import WantBlocks
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
 from frogzmq.fabric.wire.messages.jobs import JobJson
@@ -221,6 +222,13 @@ class SendToProcess:
 
 
 @dataclass(slots=True)
+class AnswerCall:
+    """Reply to a call to one of the peer's own services."""
+
+    reply: FinishCall
+
+
+@dataclass(slots=True)
 class SaveKnownHosts:
     """Save and apply the known-host records that changed when the records from `sender` were merged."""
 
@@ -417,6 +425,7 @@ Effect: TypeAlias = (
     | MessageEffect
     | StoreEffect
     | SendToProcess
+    | AnswerCall
     | SaveKnownHosts
     | Warn
     | LogDeparture

@@ -17,6 +17,7 @@ from frogzmq.base.types import ConnId, Descriptor, Digest, GroupId, PeerId
 from frogzmq.fabric.wire.content import ChunkRef
 from frogzmq.fabric.wire.frames import ChunkHeader
 from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.calls import IncomingCall
 from frogzmq.fabric.wire.messages.groups import JoinGroup
 from frogzmq.fabric.wire.messages.jobs import JobJson
 
@@ -472,4 +473,5 @@ Event: TypeAlias = (
     | StoreEvent
     | JobRequestReceived
     | JobClosed
+    | IncomingCall  # to one of the peer's own services
 )

@@ -188,7 +188,13 @@ class Peer:
         driver.network = network
         driver.ranks = ranks
         driver.effects = merge_handlers(
-            driver.effects, network.effects, ranks.effects, messages.effects, hosts.effects, transfers.effects
+            driver.effects,
+            network.effects,
+            ranks.effects,
+            messages.effects,
+            hosts.effects,
+            calls.effects,
+            transfers.effects,
         )
         for kind, observer in self._event_log.observers.items():
             driver.effects[kind] = partial(_observe_then_handle, observer, driver.effects[kind])

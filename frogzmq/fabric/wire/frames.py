@@ -38,7 +38,6 @@ from frogzmq.fabric.wire.messages import (  # noqa: F401  importing a module add
     monitoring,
     pairing,
     point_to_point,
-    stopping,
     store,
 )
 from frogzmq.fabric.wire.messages.base import CONTROL, Message

@@ -25,7 +25,6 @@ from frogzmq.fabric.wire.messages import (
     pairing,
     point_to_point,
     session,
-    stopping,
     store,
 )
 
@@ -156,8 +155,6 @@ CONTROLS: tuple[base.Message, ...] = (
     ),
     monitoring.ReportRequest(after=1.5, curves=True),
     monitoring.ReportReply(after=1.5, news=b"packed"),
-    stopping.TeamStop(job="team digits"),
-    stopping.TeamMemberLeft(job="team digits", id=3, clean=True, text="it was stopped"),
     heartbeats.TeamHeartbeat(job="team digits", instance=IDENTITY.instance, beat=HEARTBEAT),
     jobs.RoundPropose(job="digits", round=GID, peers=[IDENTITY.peer], participants=[(0, 5, 2)]),
     jobs.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
@@ -296,16 +293,7 @@ LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     heartbeats.SendHeartbeat(beat=HEARTBEAT),
     heartbeats.LoadingSamples(ranges=[(2, 64, 96)], testing=17),
     heartbeats.HeartbeatReceived(who=IDENTITY, beat=HEARTBEAT),
-    stopping.WorkerStopRequest(req=4, requester="laptop", worker_job="1" * 32),
-    stopping.TeamStopRequest(req=4, job="team digits"),
-    stopping.TeamStopReply(
-        req=4,
-        members=[stopping.StoppingMember(peer=IDENTITY.peer, name="node-a", id=3, pid=77, reachable=True)],
-        machines=[IDENTITY.peer],
-        refusal="",
-    ),
-    stopping.TeamStopNotice(requester="node-b"),
-    stopping.MemberLeftNotice(peer=IDENTITY.peer, id=3, clean=True, text="it was stopped"),
+    jobs.TeamStopNotice(requester="node-b"),
     jobs.JobClose(job="digits", reason="done"),
     key_value.KeyValueRequest(req=2, round=GID, call=CALL),
     jobs.JobFormed(

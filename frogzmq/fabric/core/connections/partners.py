@@ -22,7 +22,6 @@ from frogzmq.fabric.wire.messages import (
 from frogzmq.fabric.wire.messages.base import CONTROL, Control
 from frogzmq.fabric.wire.messages.heartbeats import TeamHeartbeat
 from frogzmq.fabric.wire.messages.jobs import JobRecordMessage
-from frogzmq.fabric.wire.messages.stopping import TeamMemberLeft, TeamStop
 
 # A job's machines stay authorized this long after it has ended here, so that its final messages arrive.
 GRACE_S = 5.0
@@ -54,7 +53,7 @@ def may_send(authorization: Authorization, peer: PeerId, message: Control) -> bo
         return True
     if isinstance(message, JobRecordMessage):
         return message.who.peer == peer and authorization.is_shared(peer, message.job)
-    if isinstance(message, (TeamHeartbeat, TeamStop, TeamMemberLeft)):
+    if isinstance(message, TeamHeartbeat):
         return authorization.is_shared(peer, message.job)
     return False
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -43,6 +44,8 @@ class LocalParticipant:
     # (highest number of waiting participants so far, status text at the time)
     peak_status: tuple[int, str] = (0, "")
     stop_requesters: set[PeerId] = field(default_factory=set)  # machines that have asked this member to stop
+    # Their latest calls, which are answered when it leaves.
+    stop_calls: deque[int] = field(default_factory=lambda: deque(maxlen=limits.CALLS_PER_CALLER))
 
     @property
     def is_undecided(self) -> bool:

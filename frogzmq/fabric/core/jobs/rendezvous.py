@@ -34,10 +34,11 @@ from frogzmq.fabric.core.jobs.participants import (
     closed_participant_ids,
     waiting_status_text,
 )
-from frogzmq.fabric.core.jobs.stopping import StopRelay
+from frogzmq.fabric.core.jobs.stopping import StopServices
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages import jobs
 from frogzmq.fabric.wire.messages.base import Control, Identity
+from frogzmq.fabric.wire.messages.calls import IncomingCall
 from frogzmq.fabric.wire.messages.heartbeats import LoadingSamples, SendHeartbeat, TeamHeartbeat
 from frogzmq.fabric.wire.messages.key_value import (
     KeyValueOutcome,
@@ -46,7 +47,6 @@ from frogzmq.fabric.wire.messages.key_value import (
     RemoteKeyValueReply,
     RemoteKeyValueRequest,
 )
-from frogzmq.fabric.wire.messages.stopping import TeamMemberLeft, TeamStop, TeamStopRequest, WorkerStopRequest
 
 RETRY_DELAY_RANGE_S = (0.1, 0.6)  # bounds of the random delay before proposing again after an aborted round
 CLOSE_TIMEOUT_S = 5.0  # how long a process that joins a closed job waits for the job's old processes to exit
@@ -160,7 +160,7 @@ class Jobs:
         )
         self.participants: dict[ConnId, LocalParticipant] = {}
         self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured_identity)
-        self.stops = StopRelay(self.directory, self.peers, self.participants, add_peer)
+        self.stops = StopServices(self.directory, self.peers, self.participants, add_peer)
         # By job: the local processes that have left a round that is still running or being decided.
         self.departed: dict[str, list[jobs.Participant]] = {}
         self.rounds: dict[str, Round] = {}
@@ -181,6 +181,7 @@ class Jobs:
         self.events: dict[type, Callable[..., None]] = {
             JobRequestReceived: self._on_request,
             JobClosed: self._on_disconnect,
+            IncomingCall: self.stops.on_call,
         }
         self._requests: dict[type, Callable[[JobRequestReceived, Any, float, list[Effect]], None]] = {
             jobs.JobJoin: self._on_join,
@@ -190,8 +191,6 @@ class Jobs:
             KeyValueRequest: self._on_local_key_value,
             SendHeartbeat: self._on_local_heartbeat,
             LoadingSamples: self.teams.on_loading_samples,
-            TeamStopRequest: self.stops.on_command,
-            WorkerStopRequest: self.stops.on_worker_request,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             jobs.JobRecordMessage: self._on_row,
@@ -201,8 +200,6 @@ class Jobs:
             RemoteKeyValueRequest: self._on_remote_key_value,
             RemoteKeyValueReply: self._on_key_value_reply,
             TeamHeartbeat: self.teams.on_remote_heartbeat,
-            TeamStop: self.stops.on_remote_request,
-            TeamMemberLeft: self.stops.on_member_left,
         }
         self.messages = dict.fromkeys(self._handlers, self._on_message)
 
@@ -272,7 +269,6 @@ class Jobs:
     def _on_disconnect(self, event: JobClosed, now: float, out: list[Effect]) -> None:
         for round_ in self.rounds.values():
             round_.store.on_disconnect(event.conn)
-        self.stops.on_disconnect(event.conn)
         self._depart(event.conn, event.clean, event.reason, now, out)
         self._update_deadline()
 
@@ -288,7 +284,7 @@ class Jobs:
         if participant is None:
             return ""
         self.teams.on_local_departure(participant, clean, reason, now, out)
-        self.stops.on_local_departure(participant, clean, reason, now, out)
+        self.stops.on_local_departure(participant, clean, reason, out)
         if participant.round or participant.promised_round:
             self.departed.setdefault(participant.join.job, []).append(
                 participant.to_departed_record(clean, reason, now)

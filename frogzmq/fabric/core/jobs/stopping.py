@@ -1,35 +1,27 @@
-"""The peer's role in ``frogzmq stop``: it delivers the request to a team's members and reports their exits.
-
-Nothing is retransmitted or acked here, because the command repeats its request until the members have left.
-"""
+"""The peer's services for ``frogzmq stop`` (see ``core.calls``). They decide who may stop a team."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
 from frogzmq.base.types import ConnId, PeerId
+from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.core.connections.table import PeerTable
-from frogzmq.fabric.core.effects import Effect, Send, SendToProcess, Warn
-from frogzmq.fabric.core.events import JobRequestReceived
+from frogzmq.fabric.core.effects import AnswerCall, Effect, SendToProcess, Warn
 from frogzmq.fabric.core.jobs.directory import JobDirectory
 from frogzmq.fabric.core.jobs.participants import LocalParticipant, denial_text, team_members
 from frogzmq.fabric.wire import limits
+from frogzmq.fabric.wire.frames import parse_json
+from frogzmq.fabric.wire.messages import stopping
 from frogzmq.fabric.wire.messages.base import Identity
-from frogzmq.fabric.wire.messages.jobs import ParticipantState
-from frogzmq.fabric.wire.messages.stopping import (
-    MemberLeftNotice,
-    StoppingMember,
-    TeamMemberLeft,
-    TeamStop,
-    TeamStopNotice,
-    TeamStopReply,
-    TeamStopRequest,
-    WorkerStopRequest,
-)
+from frogzmq.fabric.wire.messages.calls import FinishCall, IncomingCall
+from frogzmq.fabric.wire.messages.jobs import ParticipantState, TeamStopNotice
+
+SERVICES = (stopping.LIST_MEMBERS, stopping.STOP_MEMBER, stopping.STOP_WORKER_JOB)
 
 
-class StopRelay:
-    """Relays stop requests from commands to team members, and the members' departures back.
+class StopServices:
+    """Answers the calls to ``SERVICES``.
 
     Args:
         directory: The table of job records.
@@ -49,23 +41,31 @@ class StopRelay:
         self._peers = peers
         self._participants = participants
         self._add_peer = add_peer
-        self._commands: dict[ConnId, str] = {}  # the job that each local command is stopping
 
-    def on_command(
-        self, event: JobRequestReceived, request: TeamStopRequest, now: float, out: list[Effect]
-    ) -> None:
-        """Pass a local command's request to every machine with members, and reply with those members."""
-        job = request.job
+    def on_call(self, call: IncomingCall, now: float, out: list[Effect]) -> None:
+        try:
+            if call.service == stopping.STOP_MEMBER:
+                self._stop_member(call, parse_json(stopping.MemberStop, call.body).id, out)
+            elif call.peer != self._peers.me.peer:
+                raise ConfigError(f"Only processes on the same machine may call {call.service!r}.")
+            elif call.service == stopping.LIST_MEMBERS:
+                answer = self._list_members(parse_json(stopping.MembersQuery, call.body).job, now, out)
+                out.append(AnswerCall(FinishCall(req=call.req, body=answer.model_dump_json().encode())))
+            else:
+                self._stop_worker_job(parse_json(stopping.WorkerStop, call.body), out)
+                out.append(AnswerCall(FinishCall(req=call.req)))
+        except FrogError as error:
+            out.append(AnswerCall(FinishCall(req=call.req, code=type(error).__name__, text=str(error))))
+
+    def _list_members(self, job: str, now: float, out: list[Effect]) -> stopping.MembersAnswer:
+        """List the members that this machine may stop, and connect to their machines."""
         me = self._peers.me
         if machine := self._worker_machine(job):
             refusal = (
                 f"It was launched through the worker on {machine}, so only machines that its workers allow "
                 "can stop it. See `frogzmq jobs` and `frogzmq worker allow`."
             )
-            reply = TeamStopReply(req=request.req, members=[], machines=[], refusal=refusal)
-            out.append(SendToProcess(event.conn, reply))
-            return
-        self._commands[event.conn] = job
+            return stopping.MembersAnswer(members=[], machines=[], refusal=refusal)
         denied_by = self._directory.denied_by(job, me.peer)
         members = []
         records = self._directory.all_records(job)
@@ -75,47 +75,53 @@ class StopRelay:
             if not listed or (not is_local and (denied_by is not None or peer in self._peers.denied)):
                 continue
             reachable = is_local or self._peers.is_up(peer)
-            if is_local:
-                self._deliver(job, me, out)
-            elif reachable:
-                out.append(Send(peer, TeamStop(job=job)))
-            else:
+            if not reachable:
                 self._add_peer(row.who, now, out)
             members += [
-                StoppingMember(peer=peer, name=row.who.name, id=entry.id, pid=entry.pid, reachable=reachable)
+                stopping.StoppingMember(
+                    peer=peer, name=row.who.name, id=entry.id, pid=entry.pid, reachable=reachable
+                )
                 for entry in listed
             ]
-        refusal = "" if denied_by is None else denial_text(me, denied_by)
-        reply = TeamStopReply(
-            req=request.req,
-            members=members[: limits.GROUP_RANKS],
+        return stopping.MembersAnswer(
+            members=members[: limits.TEAM_MEMBERS],
             machines=list(records)[: limits.JOB_ROWS],
-            refusal=refusal,
+            refusal="" if denied_by is None else denial_text(me, denied_by),
         )
-        out.append(SendToProcess(event.conn, reply))
 
-    def on_worker_request(
-        self, event: JobRequestReceived, request: WorkerStopRequest, now: float, out: list[Effect]
-    ) -> None:
-        """Deliver the stop of a job of this machine's worker to that job's members, and reply with them."""
+    def _stop_member(self, call: IncomingCall, member_id: int, out: list[Effect]) -> None:
+        """Pass the request to a member. ``on_local_departure`` answers the call."""
         me = self._peers.me
-        rows = []
-        for local in self._participants.values():
-            if local.join.member and local.join.worker_job == request.worker_job:
-                out.append(SendToProcess(local.conn, TeamStopNotice(requester=request.requester)))
-                rows.append(
-                    StoppingMember(peer=me.peer, name=me.name, id=local.id, pid=local.pid, reachable=True)
-                )
-        reply = TeamStopReply(req=request.req, members=rows, machines=[me.peer], refusal="")
-        out.append(SendToProcess(event.conn, reply))
+        requester = me if call.peer == me.peer else self._peers.identity_of(call.peer)
+        member = next((local for local in self._participants.values() if local.id == member_id), None)
+        if requester is None or member is None or not self._may_stop(requester.peer, member):
+            raise ConfigError(f"{me.name} has no such member, or this machine may not stop it.")
+        if requester.peer not in member.stop_requesters:  # log it once for all members on this machine
+            out.append(Warn(f"{member.join.job}: `frogzmq stop` was run on {requester.name}."))
+            for teammate in team_members(self._participants, member.join.job):
+                teammate.stop_requesters.add(requester.peer)
+        member.stop_calls.append(call.req)
+        out.append(SendToProcess(member.conn, TeamStopNotice(requester=requester.name)))
 
-    def on_remote_request(self, peer: PeerId, message: TeamStop, now: float, out: list[Effect]) -> None:
-        """Deliver another machine's request, unless the team is protected or has denied that machine."""
-        if self._worker_machine(message.job):
-            return
-        requester = self._peers.identity_of(peer)
-        if requester is not None and self._directory.denied_by(message.job, peer) is None:
-            self._deliver(message.job, requester, out)
+    def _stop_worker_job(self, request: stopping.WorkerStop, out: list[Effect]) -> None:
+        members = [
+            local
+            for local in self._participants.values()
+            if local.join.member and local.join.worker_job == request.worker_job
+        ]
+        if not members:
+            raise ConfigError("No process of the job is a member of a team.")
+        out.extend(
+            SendToProcess(member.conn, TeamStopNotice(requester=request.requester)) for member in members
+        )
+
+    def _may_stop(self, peer: PeerId, participant: LocalParticipant) -> bool:
+        job = participant.join.job
+        if not participant.join.member or self._worker_machine(job):
+            return False
+        if peer == self._peers.me.peer:
+            return True
+        return self._peers.authorization.may_see(peer, job) and self._directory.denied_by(job, peer) is None
 
     def _worker_machine(self, job: str) -> str:
         """Return the name of a machine on which a worker has started a member, or an empty string.
@@ -129,30 +135,11 @@ class StopRelay:
                 return row.who.name
         return ""
 
-    def _deliver(self, job: str, requester: Identity, out: list[Effect]) -> None:
-        members = team_members(self._participants, job)
-        if any(requester.peer not in member.stop_requesters for member in members):
-            out.append(Warn(f"{job}: `frogzmq stop` was run on {requester.name}."))
-        for member in members:
-            member.stop_requesters.add(requester.peer)
-            out.append(SendToProcess(member.conn, TeamStopNotice(requester=requester.name)))
-
     def on_local_departure(
-        self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
+        self, member: LocalParticipant, clean: bool, reason: str, out: list[Effect]
     ) -> None:
-        """Report a member's departure to the machines that asked it to stop."""
-        for peer in sorted(participant.stop_requesters):
-            text = limits.clip(reason)
-            message = TeamMemberLeft(job=participant.join.job, id=participant.id, clean=clean, text=text)
-            if peer == self._peers.me.peer:
-                self.on_member_left(peer, message, now, out)
-            elif self._peers.is_up(peer):
-                out.append(Send(peer, message))
-
-    def on_member_left(self, peer: PeerId, message: TeamMemberLeft, now: float, out: list[Effect]) -> None:
-        """Pass a member's departure to the local commands that are stopping its team."""
-        notice = MemberLeftNotice(peer=peer, id=message.id, clean=message.clean, text=message.text)
-        out.extend(SendToProcess(conn, notice) for conn, job in self._commands.items() if job == message.job)
-
-    def on_disconnect(self, conn: ConnId) -> None:
-        self._commands.pop(conn, None)
+        """Answer the calls that have asked a member to stop."""
+        me = self._peers.me.peer
+        for req in member.stop_calls:
+            notice = stopping.MemberLeftNotice(peer=me, id=member.id, clean=clean, text=limits.clip(reason))
+            out.append(AnswerCall(FinishCall(req=req, body=notice.model_dump_json().encode())))

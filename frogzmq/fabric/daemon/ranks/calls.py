@@ -8,11 +8,20 @@ from importlib import import_module
 
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core import events
-from frogzmq.fabric.core.calls import CallEffect, CallRouter, OpenLink, ToPeer
-from frogzmq.fabric.core.effects import Effect
+from frogzmq.fabric.core.calls import PEER_ITSELF, CallEffect, CallRouter, OpenLink, ToPeer
+from frogzmq.fabric.core.effects import AnswerCall, Effect
+from frogzmq.fabric.core.jobs import stopping
+from frogzmq.fabric.daemon.driver import EffectHandlers
 from frogzmq.fabric.daemon.ranks.server import RankConnection, RequestHandlers
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
-from frogzmq.fabric.wire.messages.calls import CallReply, CallRequest, FinishCall, Serve, StartCall
+from frogzmq.fabric.wire.messages.calls import (
+    CallReply,
+    CallRequest,
+    FinishCall,
+    IncomingCall,
+    Serve,
+    StartCall,
+)
 
 # A peer imports these on first use. A worker's peer cannot wait, because pip may replace them under it.
 _LAZY_MODULES = (
@@ -35,10 +44,11 @@ class CallServer:
         self._network = network
         self._driver = network.driver
         self._core = network.core
-        self._router = CallRouter(self._core.id, self._core.me.instance, self)
+        self._router = CallRouter(self._core.id, self._core.me.instance, self, stopping.SERVICES)
         self._conns: dict[ConnId, RankConnection] = {}
         self.requests: RequestHandlers = dict.fromkeys((Serve, StartCall, FinishCall), self._on_local)
         self.message_handlers = dict.fromkeys((CallRequest, CallReply), self._on_message)
+        self.effects: EffectHandlers = {AnswerCall: self._on_own_reply}
 
     def is_up(self, peer: PeerId) -> bool:
         return self._core.peers.is_up(peer)
@@ -51,6 +61,8 @@ class CallServer:
         return self._core.peers.other_protocol(peer)
 
     def may_call(self, peer: PeerId, service: ConnId) -> bool:
+        if service == PEER_ITSELF:  # its services check their callers
+            return True
         return self._core.authorization.may_see_process(peer, self._conns[service].pid)
 
     def run(self, now: float) -> None:
@@ -66,6 +78,9 @@ class CallServer:
             self._apply(lambda now, out: self._router.start(conn.id, message, now, out))
         else:
             self._apply(lambda now, out: self._router.finish(conn.id, message, now, out))
+
+    def _on_own_reply(self, effect: AnswerCall) -> None:
+        self._apply(lambda now, out: self._router.finish(PEER_ITSELF, effect.reply, now, out))
 
     def on_disconnect(self, conn: RankConnection) -> None:
         if self._conns.pop(conn.id, None) is not None:
@@ -99,6 +114,8 @@ class CallServer:
                 if not self.is_up(effect.peer):
                     self._open_link(effect.peer, now)
                 self._network.transport.send(effect.peer, effect.message)
+            elif effect.conn == PEER_ITSELF and isinstance(effect.message, IncomingCall):
+                self._driver.feed(effect.message)
             elif effect.conn in self._conns:
                 self._conns[effect.conn].send_json(effect.message)
 

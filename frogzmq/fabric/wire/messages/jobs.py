@@ -60,7 +60,7 @@ class Participant(WireModel):
     text: Annotated[str, Field(max_length=limits.PARTICIPANT_CHARS)]
     """Human-readable reason why it left."""
     closed: bool = False  #: Its job was closed while it was taking part, so it starts no further round.
-    protected: bool = False  #: A worker started this member, so its team ignores ``TeamStop``.
+    protected: bool = False  #: A worker started this member, so its team refuses ``MemberStop``.
 
 
 class JobRecordMessage(Control, kind=48):
@@ -148,7 +148,7 @@ class JobJoin(JobJson):
     """Whether this is a team member. A member receives the team's heartbeats and does not wait for a
     round."""
     worker_job: Name = ""
-    """If a worker started this member, the name of its job's directory. A ``TeamStop`` is then refused."""
+    """If a worker started this member, the name of its job's directory. A ``MemberStop`` is then refused."""
     team: Name = ""
     """Set by a launcher. While a team with this name is running, the launcher starts its workers without
     waiting for other participants, and the other participants are not restarted.
@@ -215,6 +215,12 @@ class JobClose(JobJson):
 
     job: JobName
     reason: Text
+
+
+class TeamStopNotice(JobJson):
+    """Asks a member to write a checkpoint and stop. It may be delivered repeatedly."""
+
+    requester: Name  #: Name of the machine on which the command runs.
 
 
 class JobStatusRequest(JobJson):

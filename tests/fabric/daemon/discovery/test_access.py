@@ -256,7 +256,7 @@ def test_a_partner_may_send_only_the_messages_of_links_groups_and_checked_reques
     messages = [kind.model_construct(job="private", who=who) for kind in CONTROL]
     assert all(may_send(authorization, "paired", message) for message in messages)
     refused = {type(message) for message in messages if not may_send(authorization, "partner", message)}
-    modules = ("membership", "pairing", "jobs", "key_value", "heartbeats", "stopping")
+    modules = ("membership", "pairing", "jobs", "key_value", "heartbeats")
     expected = {kind for kind in CONTROL if kind.__module__.endswith(modules)}
     assert {kind.__name__ for kind in refused - expected} == {"HoldingsRecord"}
     assert expected <= refused
