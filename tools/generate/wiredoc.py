@@ -18,6 +18,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from msgspec import Struct
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
@@ -213,7 +214,7 @@ def fields_of(model: Any) -> dict[str, FieldInfo]:
     if issubclass(model, BaseModel):
         return dict(model.model_fields)
     hints = typing.get_type_hints(model, include_extras=True)
-    if issubclass(model, Packed):
+    if issubclass(model, Struct):
         return {name: FieldInfo.from_annotation(hints[name]) for name in model.__struct_fields__}
     return {
         name: FieldInfo.from_annotated_attribute(hints[name], value) for name, value in vars(model()).items()
@@ -272,7 +273,7 @@ def peer_part() -> Iterator[str]:
     yield from struct_rows(list(frames.CHUNK_LAYOUT), "ChunkHeader")
     yield from section("Sparse chunk", blocks.SparseChunk)
     yield from section(f"{frames.RELAY_KIND} Relayed data", frames.RelayHeader)
-    yield from struct_rows(list(frames.RELAY_LAYOUT), frames.RelayHeader.__name__)
+    yield from model_rows(frames.RelayHeader)
     yield from section("Chunk on the bulk port", frames.SealedHeader)
     yield from struct_rows(list(frames.SEALED_LAYOUT), frames.SealedHeader.__name__)
     shared_objects = (

@@ -14,9 +14,11 @@ import struct
 from collections.abc import Sequence
 from enum import IntEnum
 from functools import lru_cache
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, NamedTuple, TypeAlias, TypeVar
 
+import msgspec
 from blake3 import blake3
+from msgspec import Meta
 from pydantic import BaseModel, ValidationError
 
 from frogzmq.base.types import DTYPES, Digest, GroupId, Role
@@ -40,7 +42,7 @@ from frogzmq.fabric.wire.messages import (  # noqa: F401  importing a module add
     point_to_point,
     store,
 )
-from frogzmq.fabric.wire.messages.base import CONTROL, Message
+from frogzmq.fabric.wire.messages.base import CONTROL, Message, Offset
 
 MAGIC = b"FZ"
 CHUNK_KIND = 32
@@ -312,6 +314,7 @@ SEALED_PREFIX = struct.Struct("<" + "".join(code for _, code in SEALED_LAYOUT))
 
 # ---------------------------------------------------------- relayed connections
 RELAY_KIND = 33
+_RELAY_HEAD = MAGIC + bytes((PROTOCOL, RELAY_KIND))
 
 
 class RelayAction(IntEnum):
@@ -322,63 +325,37 @@ class RelayAction(IntEnum):
     CLOSE = 2
 
 
-class RelayHeader(NamedTuple):
-    """Header of a message on a connection that a third machine relays. Frame 2 holds the relayed bytes."""
+class RelayHeader(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Header of a message on a connection that a third machine relays.
 
-    forwarded: int  #: 0: the relay should forward this to ``peer``. 1: the relay forwarded it from ``peer``.
-    action: int  #: 0: open the connection. 1: data, or only an update of ``acked``. 2: close the connection.
-    from_opener: int  #: 1 if the sender opened the connection and therefore chose ``stream``.
-    peer: str  #: Peer ID of the other end, as 8 bytes.
-    stream: int  #: Connection number, chosen by the side that opened it.
-    offset: int  #: Bytes sent in this direction before this message. A gap closes the connection.
-    acked: int
+    Frame 1 holds the prefix and these fields as a MessagePack array. Frame 2 holds the relayed bytes.
+    """
+
+    forwarded: bool  #: Whether the relay forwarded this from ``peer``. If not, it should forward it there.
+    action: RelayAction  #: 0: open the connection. 1: data, or only an update of ``acked``. 2: close it.
+    from_opener: bool  #: Whether the sender opened the connection and therefore chose ``stream``.
+    peer: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}$", max_length=16)]  #: Peer ID of the other end.
+    stream: Annotated[int, Meta(ge=0)]  #: Connection number, chosen by the side that opened it.
+    offset: Offset  #: Bytes sent in this direction before this message. A gap closes the connection.
+    acked: Offset
     """Bytes delivered in the opposite direction. The other end may send ``RELAY_WINDOW_BYTES`` beyond this.
     """
 
 
-RELAY_LAYOUT: tuple[tuple[str, str], ...] = (
-    ("magic", "2s"),
-    ("version", "B"),
-    ("kind", "B"),
-    ("forwarded", "B"),
-    ("action", "B"),
-    ("from_opener", "B"),
-    ("reserved", "B"),
-    ("peer", "8s"),
-    ("stream", "Q"),
-    ("offset", "Q"),
-    ("acked", "Q"),
-)
-"""Field names and ``struct`` codes of frame 1; ``reserved`` is 0."""
-_RELAY_HEADER = struct.Struct("<" + "".join(code for _, code in RELAY_LAYOUT))
+_relay_decoder = msgspec.msgpack.Decoder(RelayHeader)
 
 
 def encode_relay_header(header: RelayHeader) -> bytes:
-    forwarded, action, from_opener, peer, stream, offset, acked = header
-    return _RELAY_HEADER.pack(
-        MAGIC,
-        PROTOCOL,
-        RELAY_KIND,
-        forwarded,
-        action,
-        from_opener,
-        0,
-        bytes.fromhex(peer),
-        stream,
-        offset,
-        acked,
-    )
+    return _RELAY_HEAD + msgspec.msgpack.encode(header)
 
 
 def decode_relay_header(head: bytes, size: int) -> RelayHeader:
     """Decode frame 1 of a relay message whose frame 2 has ``size`` bytes. Raises ``WireError`` if invalid."""
-    if len(head) != _RELAY_HEADER.size or size > limits.RELAY_PAYLOAD_BYTES:
-        raise WireError(f"The relay message has invalid sizes: header {len(head)} bytes, payload {size}.")
-    magic, version, kind, forwarded, action, from_opener, reserved, peer, stream, offset, acked = (
-        _RELAY_HEADER.unpack(head)
-    )
-    if version != PROTOCOL:
-        raise VersionMismatch(PROTOCOL, version)
-    if magic != MAGIC or kind != RELAY_KIND or max(forwarded, from_opener) > 1 or action > 2 or reserved:
-        raise WireError("The header of the relay message has invalid values.")
-    return RelayHeader(forwarded, action, from_opener, peer.hex(), stream, offset, acked)
+    if len(head) >= limits.HEAD_BYTES and head[2] != PROTOCOL:
+        raise VersionMismatch(PROTOCOL, head[2])
+    if not head.startswith(_RELAY_HEAD) or size > limits.RELAY_PAYLOAD_BYTES:
+        raise WireError(f"The relay message has a wrong prefix, or too large a payload ({size} bytes).")
+    try:
+        return _relay_decoder.decode(head[limits.HEAD_BYTES :])
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise WireError(f"The header of the relay message is malformed: {error}") from None

@@ -189,7 +189,7 @@ def test_relayed_connection_beyond_the_limit_is_closed(count, tmp_path, monkeypa
     receiver = relay.Relay(transport, Mock(), tmp_path, forwards=False)
     for peer in peers(count):
         header = RelayHeader(
-            forwarded=1, action=RelayAction.OPEN, from_opener=1, peer=peer, stream=1, offset=0, acked=0
+            forwarded=True, action=RelayAction.OPEN, from_opener=True, peer=peer, stream=1, offset=0, acked=0
         )
         receiver.on_relay_message("cd" * 8, encode_relay_header(header), b"")
     assert [reply.peer for reply in replies if reply.action == RelayAction.CLOSE] == peers(count)[3:]

@@ -7,6 +7,7 @@ import tracemalloc
 
 import pytest
 from hypothesis import given, settings
+from msgspec.structs import replace
 from support.wire import wire_strategies as ws
 from support.wire.wire_samples import CHUNK, CONTROLS, DIGEST, GID, IDENTITY, PAYLOAD
 
@@ -377,3 +378,27 @@ def test_encoding_an_invalid_header_fails_an_assertion() -> None:
         frames.encode_chunk(CHUNK._replace(digest=b"short"))
     with pytest.raises(AssertionError, match="chunk of"):
         frames.encode_chunk(CHUNK._replace(size=limits.CHUNK_BYTES + 1))
+
+
+RELAY = frames.RelayHeader(True, frames.RelayAction.DATA, False, "0123456789abcdef", (1 << 64) - 1, 5, 7)
+
+
+def test_relay_header_round_trip() -> None:
+    head = frames.encode_relay_header(RELAY)
+    assert frames.decode_relay_header(head, limits.RELAY_PAYLOAD_BYTES) == RELAY
+    with pytest.raises(WireError, match="too large"):
+        frames.decode_relay_header(head, limits.RELAY_PAYLOAD_BYTES + 1)
+    with pytest.raises(VersionMismatch):
+        frames.decode_relay_header(head[:2] + bytes([head[2] - 1]) + head[3:], 0)
+    for invalid in (head + b"x", *(head[:end] for end in range(len(head)))):
+        with pytest.raises(WireError):
+            frames.decode_relay_header(invalid, 0)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"forwarded": 2}, {"action": 3}, {"peer": "0123456789abcdef\n"}, {"peer": "x" * 16}, {"acked": -1}],
+)
+def test_relay_header_with_an_invalid_field_is_rejected(change: dict[str, object]) -> None:
+    with pytest.raises(WireError, match="malformed"):
+        frames.decode_relay_header(frames.encode_relay_header(replace(RELAY, **change)), 0)

@@ -34,6 +34,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from frogzmq.base.platform import polling
 from frogzmq.base.types import PeerId
 from frogzmq.fabric.core.connections.contact import RELAY_SCHEME, address_of, route_type_of
@@ -143,7 +145,7 @@ class Relay:
         """Send a relay message that also acknowledges the delivered bytes. Return False if it was dropped."""
         conn.reported_bytes = conn.delivered_bytes
         header = RelayHeader(
-            0, action, conn.outbound, conn.peer, conn.number, conn.sent_bytes, conn.delivered_bytes
+            False, action, conn.outbound, conn.peer, conn.number, conn.sent_bytes, conn.delivered_bytes
         )
         return self._transport.send_relay_message(conn.relay, encode_relay_header(header), data)
 
@@ -233,13 +235,14 @@ class Relay:
         else:
             self._refuse(sender, header)
 
-    def _refuse(self, sender: str, header: RelayHeader, *, forwarded: int = 0) -> None:
+    def _refuse(self, sender: str, header: RelayHeader, *, forwarded: bool = False) -> None:
         """Reply with ``CLOSE`` to say that the connection does not exist. A ``CLOSE`` gets no reply."""
         if header.action != RelayAction.CLOSE:
-            reply = header._replace(
+            reply = replace(
+                header,
                 forwarded=forwarded,
                 action=RelayAction.CLOSE,
-                from_opener=1 - header.from_opener,
+                from_opener=not header.from_opener,
                 offset=0,
                 acked=0,
             )
@@ -248,12 +251,12 @@ class Relay:
     def _forward(self, sender: str, header: RelayHeader, payload: bytes) -> None:
         link = self._transport.attached.get(header.peer)
         can_forward = self._forwards and link is not None and route_type_of(link.endpoint) != "relayed"
-        head = encode_relay_header(header._replace(forwarded=1, peer=sender))
+        head = encode_relay_header(replace(header, forwarded=True, peer=sender))
         if can_forward and self._transport.send_relay_message(header.peer, head, payload):
             self.forwarded_bytes += len(payload)
             self.on_use(header.peer)
         else:
-            self._refuse(sender, header, forwarded=1)
+            self._refuse(sender, header, forwarded=True)
 
     def _accept_remote(self, relay: str, header: RelayHeader) -> None:
         """Handle an ``OPEN`` by connecting to this peer's own listener, which checks the client's key."""
