@@ -19,92 +19,16 @@ from functools import cache, reduce
 from typing import TypeAlias, cast
 
 import msgspec
-from pydantic import BaseModel
 from pydantic_core import PydanticSerializationError
 
 from frogzmq.errors import WireError
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.frames import parse_json
-from frogzmq.fabric.wire.messages import (
-    calls,
-    collectives,
-    connections,
-    groups,
-    heartbeats,
-    jobs,
-    key_value,
-    monitoring,
-    pairing,
-    point_to_point,
-    session,
-    store,
-)
-from frogzmq.fabric.wire.messages.base import Buffer, Packed, RankJson
+from frogzmq.fabric.wire.messages import session, store  # noqa: F401  `frames` imports the other messages
+from frogzmq.fabric.wire.messages.base import RANK_JSON, Buffer, Packed, RankJson
 
-DATAGRAMS: dict[int, type] = {
-    1: session.LocalHello,
-    2: groups.LocalJoin,
-    7: groups.Leave,
-    9: session.LocalBye,
-    10: monitoring.Peek,
-    11: session.Stop,
-    15: monitoring.ProgressReport,
-    16: groups.GroupQuery,
-    17: session.ProcessQuery,
-    18: jobs.RoundQuery,
-    19: session.StopIfIdle,
-    30: connections.PathCheckRequest,
-    40: jobs.JobJoin,
-    41: jobs.JobLeave,
-    42: jobs.JobStatusRequest,
-    43: key_value.KeyValueRequest,
-    44: jobs.JobClose,
-    45: heartbeats.SendHeartbeat,
-    50: heartbeats.LoadingSamples,
-    47: session.KeepRunning,
-    48: monitoring.WriteEvent,
-    51: calls.Serve,
-    52: calls.StartCall,
-    53: calls.FinishCall,
-    54: store.RefreshStore,
-    55: store.CatalogRequest,
-    56: store.FetchContent,
-    57: store.FetchChunks,
-    59: store.OfferChunks,
-    61: pairing.Enroll,
-    62: pairing.AdmitMachines,
-    64: session.LocalWelcome,
-    65: groups.LocalJoined,
-    68: groups.Failed,
-    70: collectives.ExplainReply,
-    71: monitoring.PeekReply,
-    72: session.Error,
-    73: groups.LocalNote,
-    75: groups.GroupAnswer,
-    76: session.ProcessAnswer,
-    77: jobs.RoundAnswer,
-    78: session.PeerStopping,
-    79: session.StopAnswer,
-    87: point_to_point.MessageFailed,
-    90: connections.PathCheckReply,
-    110: jobs.JobFormed,
-    111: jobs.JobNote,
-    112: jobs.JobFailed,
-    113: jobs.ParticipantGone,
-    114: jobs.JobStatusReply,
-    115: key_value.KeyValueReply,
-    116: jobs.JobCloseNotice,
-    117: heartbeats.HeartbeatReceived,
-    119: jobs.TeamStopNotice,
-    121: calls.IncomingCall,
-    122: calls.CallResult,
-    123: store.StoreRefreshed,
-    124: store.CatalogPage,
-    126: store.FetchProgress,
-    127: store.FetchDone,
-    128: store.OfferAccepted,
-    130: groups.LocalSites,
-    **{cast(int, cls.__struct_config__.tag): cls for cls in Packed.__subclasses__()},
+DATAGRAMS: dict[int, type] = RANK_JSON | {
+    cast(int, cls.__struct_config__.tag): cls for cls in Packed.__subclasses__()
 }
 """Datagram classes by kind. Ranks send kinds 1 to 63, and the peer sends 64 to 143. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}
@@ -112,7 +36,7 @@ FROM_RANK = frozenset(kind for kind in DATAGRAMS if kind < 64)
 FROM_PEER = frozenset(DATAGRAMS) - FROM_RANK
 FIRST_ARRAY_BYTE = 0x90  #: A MessagePack array starts with this byte or a higher one, and no kind does.
 
-Json: TypeAlias = RankJson | groups.LocalJoin
+Json: TypeAlias = RankJson
 Datagram: TypeAlias = Json | Packed
 
 # The hook converts NumPy's integers.
@@ -206,7 +130,7 @@ class Assembler:
         # Take the buffered fragments, so that any error discards them.
         earlier_kind, body = self._kind, self._body
         self._kind, self._body = 0, bytearray()
-        if kind not in self._accept or not issubclass(model := DATAGRAMS[kind], BaseModel):
+        if kind not in self._accept or kind not in RANK_JSON:
             raise WireError(f"A datagram of {len(datagram)} bytes has unexpected kind {kind}.")
         if not 0 <= len(datagram) - 2 <= limits.JSON_FRAGMENT_BYTES or datagram[1] > 1:
             raise WireError(f"A JSON datagram of kind {kind} is malformed ({len(datagram)} bytes).")
@@ -219,4 +143,4 @@ class Assembler:
         if datagram[1]:
             self._kind, self._body = kind, body
             return None
-        return cast(Json, parse_json(model, body))
+        return parse_json(RANK_JSON[kind], body)

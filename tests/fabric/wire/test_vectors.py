@@ -70,4 +70,6 @@ def test_datagram_matches_its_vector(message: local.Datagram) -> None:
 def test_kind_numbers_are_unique() -> None:
     peer = [cls.KIND for cls in frames.CONTROL] + [CHUNK_KIND, RELAY_KIND]
     assert len(set(peer)) == len(peer)
+    assert {type(message) for message in LOCAL_MESSAGES} == set(local.DATAGRAMS.values())
+    assert max(local.DATAGRAMS) < local.FIRST_ARRAY_BYTE
     assert len(local.KINDS) == len(local.DATAGRAMS) == len(local.FROM_RANK) + len(local.FROM_PEER)

@@ -134,6 +134,14 @@ class RankJson(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
 
+    def __init_subclass__(cls, kind: int = 0, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if kind:
+            RANK_JSON[kind] = cls
+
+
+RANK_JSON: dict[int, type[RankJson]] = {}  #: The JSON datagrams by kind.
+
 
 class Query(RankJson):
     """Base class of the queries that the peer answers immediately, echoing ``req``."""

@@ -38,13 +38,13 @@ class _CallJson(RankJson):
     req: U63
 
 
-class Serve(_CallJson):
+class Serve(_CallJson, kind=51):
     """Registers the sender as the provider of a service. The reply is a ``CallResult``."""
 
     service: Name
 
 
-class StartCall(_CallJson):
+class StartCall(_CallJson, kind=52):
     """Calls a service on this or another machine. The reply is a ``CallResult``."""
 
     peer: HexId
@@ -53,7 +53,7 @@ class StartCall(_CallJson):
     timeout_s: CallTimeout
 
 
-class IncomingCall(_CallJson):
+class IncomingCall(_CallJson, kind=121):
     """A call to a service that the receiver provides. The reply is a ``FinishCall``."""
 
     peer: HexId  #: The caller's machine.
@@ -61,7 +61,7 @@ class IncomingCall(_CallJson):
     body: CallBody
 
 
-class FinishCall(_CallJson):
+class FinishCall(_CallJson, kind=53):
     """A service's reply to an ``IncomingCall``. ``code`` is empty unless the call failed."""
 
     body: CallBody = b""
@@ -69,7 +69,7 @@ class FinishCall(_CallJson):
     text: Text = ""
 
 
-class CallResult(_CallJson):
+class CallResult(_CallJson, kind=122):
     """The outcome of a request. ``code`` is empty unless it failed."""
 
     body: CallBody = b""

@@ -181,7 +181,7 @@ class Explain(Packed, tag=8):
     seq: OpNumber
 
 
-class ExplainReply(RankJson):
+class ExplainReply(RankJson, kind=70):
     """Reply to ``Explain``."""
 
     handle: U32

@@ -87,14 +87,14 @@ class FillerReceived(Control, kind=44):
     endpoint: Endpoint  #: The address at which the sender reaches the receiver.
 
 
-class PathCheckRequest(RankJson):
+class PathCheckRequest(RankJson, kind=30):
     """Asks the peer to send ``size`` bytes of test data to another peer and back."""
 
     peer: HexId
     size: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]
 
 
-class PathCheckReply(RankJson):
+class PathCheckReply(RankJson, kind=90):
     """Reply to ``PathCheckRequest``."""
 
     report: dict[str, JsonValue]

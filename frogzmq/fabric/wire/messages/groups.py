@@ -122,20 +122,20 @@ class JoinGroup(WireModel):
     """Whether the members' machines may connect during the group. Those of a team are authorized already."""
 
 
-class LocalNote(RankJson):
+class LocalNote(RankJson, kind=73):
     """A message that the rank should show to the user."""
 
     handle: U32
     text: LongText
 
 
-class GroupQuery(Query):
+class GroupQuery(Query, kind=16):
     """Asks which ranks have left a group."""
 
     gid: HexGroup
 
 
-class GroupAnswer(QueryAnswer):
+class GroupAnswer(QueryAnswer, kind=75):
     """Reply to ``GroupQuery``. ``gone`` and ``error`` are empty if the peer does not know the group."""
 
     gone: Annotated[list[Count], Field(max_length=RANKS)]  #: Ranks that have left or failed.
@@ -143,7 +143,7 @@ class GroupAnswer(QueryAnswer):
     lost_rank: Rank | None = None  #: The rank whose departure ``error`` describes.
 
 
-class LocalJoin(JoinGroup):
+class LocalJoin(JoinGroup, RankJson, kind=2):
     """Joins a group."""
 
     handle: U32  #: Number that identifies the group on this connection from now on.
@@ -153,13 +153,13 @@ class LocalJoin(JoinGroup):
         return JoinGroup.model_construct(**{name: getattr(self, name) for name in JoinGroup.model_fields})
 
 
-class LocalJoined(RankJson):
+class LocalJoined(RankJson, kind=65):
     """All ranks have joined the group."""
 
     handle: U32
 
 
-class LocalSites(RankJson):
+class LocalSites(RankJson, kind=130):
     """The group's sites, starting with operation ``seq``. It precedes that operation's result."""
 
     handle: U32
@@ -168,7 +168,7 @@ class LocalSites(RankJson):
     """The site of each rank; empty if the group no longer has sites."""
 
 
-class Leave(RankJson):
+class Leave(RankJson, kind=7):
     """The rank leaves a group."""
 
     handle: U32
@@ -176,7 +176,7 @@ class Leave(RankJson):
     reason: Text
 
 
-class Failed(RankJson):
+class Failed(RankJson, kind=68):
     """All operations of the group fail, starting with ``seq``."""
 
     handle: U32

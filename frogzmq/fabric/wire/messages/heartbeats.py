@@ -231,20 +231,20 @@ class TeamHeartbeat(Control, kind=55):
     beat: Heartbeat
 
 
-class SendHeartbeat(JobJson):
+class SendHeartbeat(JobJson, kind=45):
     """A member sends its heartbeat to its team."""
 
     beat: Heartbeat
 
 
-class LoadingSamples(JobJson):
+class LoadingSamples(JobJson, kind=50):
     """A member tells its peer which samples it is loading, so that the team learns of them if it crashes."""
 
     ranges: SampleRanges = []  #: Empty once the samples are loaded.
     testing: SampleIndex = -1  #: A suspect sample that the member is loading by itself.
 
 
-class HeartbeatReceived(JobJson):
+class HeartbeatReceived(JobJson, kind=117):
     """Delivers a member's heartbeat. Members also receive their own heartbeats."""
 
     who: Identity  #: Identity of the peer on that member's machine.

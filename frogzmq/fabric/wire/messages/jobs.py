@@ -110,13 +110,13 @@ class RoundDecide(Control, kind=52):
     commit: bool  #: True if every machine voted yes and the round starts; false if it is aborted.
 
 
-class RoundQuery(Query):
+class RoundQuery(Query, kind=18):
     """Asks about the job that a round belongs to. Ranks started by a launcher know only the round."""
 
     round: HexGroup
 
 
-class RoundAnswer(QueryAnswer):
+class RoundAnswer(QueryAnswer, kind=77):
     """Reply to ``RoundQuery``."""
 
     waiting: U32  #: Participants waiting for the job's next round; 0 if the peer does not know the round.
@@ -126,7 +126,7 @@ class JobJson(RankJson):
     """Base class of the datagrams about jobs and their stores."""
 
 
-class JobJoin(JobJson):
+class JobJoin(JobJson, kind=40):
     """Joins a job as a ``Participant``. A connection can take part in only one job at a time."""
 
     job: JobName
@@ -165,7 +165,7 @@ class RoundParticipant(WireModel):
     pid: U32
 
 
-class JobFormed(JobJson):
+class JobFormed(JobJson, kind=110):
     """A rendezvous round has started."""
 
     round: HexGroup
@@ -174,20 +174,20 @@ class JobFormed(JobJson):
     """All participants, in rank order."""
 
 
-class JobNote(JobJson):
+class JobNote(JobJson, kind=111):
     """A human-readable note about which participants are still missing."""
 
     text: LongText
 
 
-class JobFailed(JobJson):
+class JobFailed(JobJson, kind=112):
     """This participant cannot take part in the job."""
 
     code: Name
     text: LongText
 
 
-class ParticipantGone(JobJson):
+class ParticipantGone(JobJson, kind=113):
     """Another participant of the round has left or failed."""
 
     node_rank: Count  #: Index of that participant in the ``participants`` of ``JobFormed``.
@@ -195,7 +195,7 @@ class ParticipantGone(JobJson):
     text: LongText
 
 
-class JobCloseNotice(JobJson):
+class JobCloseNotice(JobJson, kind=116):
     """The job was closed."""
 
     job: JobName
@@ -203,33 +203,33 @@ class JobCloseNotice(JobJson):
     text: LongText
 
 
-class JobLeave(JobJson):
+class JobLeave(JobJson, kind=41):
     """Leaves the job."""
 
     clean: bool  #: Whether the participant finished normally.
     reason: Text
 
 
-class JobClose(JobJson):
+class JobClose(JobJson, kind=44):
     """Closes the job for all current participants. None of them starts another round."""
 
     job: JobName
     reason: Text
 
 
-class TeamStopNotice(JobJson):
+class TeamStopNotice(JobJson, kind=119):
     """Asks a member to write a checkpoint and stop. It may be delivered repeatedly."""
 
     requester: Name  #: Name of the machine on which the command runs.
 
 
-class JobStatusRequest(JobJson):
+class JobStatusRequest(JobJson, kind=42):
     """Asks how many participants are waiting to join the job."""
 
     req: U32
 
 
-class JobStatusReply(JobJson):
+class JobStatusReply(JobJson, kind=114):
     """Reply to ``JobStatusRequest``."""
 
     req: U32

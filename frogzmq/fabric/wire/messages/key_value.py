@@ -75,7 +75,7 @@ class RemoteKeyValueReply(Control, kind=54):
     outcome: KeyValueOutcome
 
 
-class KeyValueRequest(JobJson):
+class KeyValueRequest(JobJson, kind=43):
     """Requests an operation on the key-value store of ``round``."""
 
     req: U32
@@ -83,7 +83,7 @@ class KeyValueRequest(JobJson):
     call: KeyValueCall
 
 
-class KeyValueReply(JobJson):
+class KeyValueReply(JobJson, kind=115):
     """Reply to ``KeyValueRequest``."""
 
     req: U32

@@ -35,14 +35,14 @@ class ReportReply(Control, kind=46):
     """A ``wire.reports.MachineUpdate`` as JSON, compressed with zlib."""
 
 
-class Peek(RankJson):
+class Peek(RankJson, kind=10):
     """Requests a snapshot of the peer's state, or the receipts that it keeps."""
 
     receipts: bool = False  #: Request the receipts instead of a snapshot.
     gid: Name = ""  #: Restricts the receipts to one group; empty for all groups.
 
 
-class PeekReply(RankJson):
+class PeekReply(RankJson, kind=71):
     """Reply to ``Peek``."""
 
     snapshot: dict[str, JsonValue]
@@ -58,7 +58,7 @@ class MetricUpdate(WireModel):
     """``(last step, mean, count)`` of the finite values in each range of steps."""
 
 
-class ProgressReport(RankJson):
+class ProgressReport(RankJson, kind=15):
     """The training progress of a process, for monitoring. Sent about once per second."""
 
     steps: U63
@@ -77,7 +77,7 @@ class ProgressReport(RankJson):
     team: TeamSummary | None = None
 
 
-class WriteEvent(RankJson):
+class WriteEvent(RankJson, kind=48):
     """Adds an entry to this machine's event log."""
 
     kind: Name

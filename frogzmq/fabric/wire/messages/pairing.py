@@ -66,7 +66,7 @@ class Introduction(Control, kind=99):
 FilePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
 
 
-class Enroll(RankJson):
+class Enroll(RankJson, kind=61):
     """Has the peer enroll with a reusable invitation while this connection is open.
 
     Problems are reported with ``JobNote``.
@@ -79,7 +79,7 @@ class Enroll(RankJson):
     """Names or addresses of the machines. The peer listens on the port of the first one."""
 
 
-class AdmitMachines(RankJson):
+class AdmitMachines(RankJson, kind=62):
     """Authorizes the machines that a launcher has announced, while this connection is open."""
 
     machines: Annotated[list[Identity], Field(max_length=limits.GROUP_RANKS)]

@@ -198,7 +198,7 @@ class InlineMessagesRead(Packed, tag=24):
     n: MessageNumber
 
 
-class MessageFailed(RankJson):
+class MessageFailed(RankJson, kind=87):
     """A point-to-point send or receive has failed."""
 
     handle: U32

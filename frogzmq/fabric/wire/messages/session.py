@@ -43,7 +43,7 @@ class _Versioned(RankJson):
         return version
 
 
-class LocalHello(_Versioned):
+class LocalHello(_Versioned, kind=1):
     """The first datagram from a rank or a command-line tool."""
 
     pid: U32
@@ -52,7 +52,7 @@ class LocalHello(_Versioned):
     python: Name  #: Python version.
 
 
-class LocalWelcome(_Versioned):
+class LocalWelcome(_Versioned, kind=64):
     """Accepts a ``LocalHello`` and describes the peer."""
 
     who: Identity
@@ -62,14 +62,14 @@ class LocalWelcome(_Versioned):
     ephemeral: bool  #: Whether the peer was started by a rank and exits with the last rank.
 
 
-class LocalBye(RankJson):
+class LocalBye(RankJson, kind=9):
     """The rank is closing the connection deliberately."""
 
     clean: bool  #: False if the rank is exiting because of an error.
     reason: Text
 
 
-class Error(RankJson):
+class Error(RankJson, kind=72):
     """The peer has rejected a request from the rank."""
 
     code: Name
@@ -77,39 +77,39 @@ class Error(RankJson):
     req: U32  #: Number of the rejected ``Lease``; 0 for any other request.
 
 
-class ProcessQuery(Query):
+class ProcessQuery(Query, kind=17):
     """Asks about a process on this machine."""
 
     pid: U32
 
 
-class ProcessAnswer(QueryAnswer):
+class ProcessAnswer(QueryAnswer, kind=76):
     """Reply to ``ProcessQuery``."""
 
     groups: U32  #: How many groups the process is in.
 
 
-class StopIfIdle(Query):
+class StopIfIdle(Query, kind=19):
     """Asks the peer to stop unless a job is using it. No rank can connect between the check and the stop."""
 
 
-class StopAnswer(QueryAnswer):
+class StopAnswer(QueryAnswer, kind=79):
     """Reply to ``StopIfIdle``."""
 
     stopping: bool
 
 
-class KeepRunning(RankJson):
+class KeepRunning(RankJson, kind=47):
     """Keeps a temporary peer running while this connection is open. The reply is a ``CallResult``."""
 
     permanently: bool  #: Whether the peer also keeps running afterward.
 
 
-class Stop(RankJson):
+class Stop(RankJson, kind=11):
     """Asks the peer to stop."""
 
 
-class PeerStopping(RankJson):
+class PeerStopping(RankJson, kind=78):
     """The peer's last datagram on a connection. It gives the reason for stopping."""
 
     reason: Text

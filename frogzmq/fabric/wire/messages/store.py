@@ -111,21 +111,21 @@ Sources = Annotated[list[HexId], Field(max_length=limits.FETCH_SOURCES)]
 StallTimeout = Annotated[float, Field(ge=0)]
 
 
-class RefreshStore(RankJson):
+class RefreshStore(RankJson, kind=54):
     """Asks the peer to read its store's entries now, and to gossip them."""
 
     content: HexDigest | None = None  #: What the process shares with the other machines of its job.
 
 
-class StoreRefreshed(RankJson):
+class StoreRefreshed(RankJson, kind=123):
     """Reply to ``RefreshStore``."""
 
 
-class CatalogRequest(RankJson):
+class CatalogRequest(RankJson, kind=55):
     """Asks for the gossiped holdings of all machines."""
 
 
-class CatalogPage(RankJson):
+class CatalogPage(RankJson, kind=124):
     """Reply to ``CatalogRequest``, one per machine. The peer's own machine is the last."""
 
     peer: HexId
@@ -133,7 +133,7 @@ class CatalogPage(RankJson):
     holdings: Annotated[list[Holding], Field(max_length=limits.HOLDINGS)]
 
 
-class FetchContent(RankJson):
+class FetchContent(RankJson, kind=56):
     """Fetches the missing chunks of content into the disk store, which must already have its manifest."""
 
     content: HexDigest
@@ -144,7 +144,7 @@ class FetchContent(RankJson):
     stall_timeout_s: StallTimeout
 
 
-class FetchChunks(RankJson):
+class FetchChunks(RankJson, kind=57):
     """Fetches chunks into the process, which receives them as ``FetchedFragment``."""
 
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
@@ -181,14 +181,14 @@ class ChunkConsumed(Packed, tag=58):
     size: ChunkSize
 
 
-class FetchProgress(RankJson):
+class FetchProgress(RankJson, kind=126):
     """The progress of a fetch into the disk store."""
 
     done_bytes: U63
     total_bytes: U63
 
 
-class FetchDone(RankJson):
+class FetchDone(RankJson, kind=127):
     """The outcome of a fetch."""
 
     code: Name  #: Name of an error class; empty if all chunks have arrived.
@@ -197,7 +197,7 @@ class FetchDone(RankJson):
     corrupt: list[HexId] = Field(default=[])  #: The machines that sent chunks with wrong digests.
 
 
-class OfferChunks(RankJson):
+class OfferChunks(RankJson, kind=59):
     """Offers chunks in the process's memory. A long list is sent in several messages."""
 
     content: HexDigest
@@ -205,7 +205,7 @@ class OfferChunks(RankJson):
     last: bool  #: The list is complete, and the peer replies with ``OfferAccepted``.
 
 
-class OfferAccepted(RankJson):
+class OfferAccepted(RankJson, kind=128):
     """The peer now serves the offered chunks."""
 
 
