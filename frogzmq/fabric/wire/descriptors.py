@@ -40,8 +40,8 @@ def _decode(encoded: bytes) -> Descriptor:
     if len(encoded) > limits.DESCRIPTOR_BYTES:
         raise WireError(f"The descriptor has {len(encoded)} bytes; the limit is {limits.DESCRIPTOR_BYTES}.")
     try:
-        *fields, segment = msgspec.structs.astuple(msgspec.json.decode(encoded, type=_Fields))
-        descriptor = Descriptor(*fields, segment or ())
+        fields = msgspec.json.decode(encoded, type=_Fields)
+        descriptor = Descriptor(**msgspec.structs.asdict(fields) | {"segment": fields.segment or ()})
         _check_consistency(descriptor)
     except (msgspec.DecodeError, ValueError) as error:
         raise WireError(f"The descriptor is malformed: {error}") from None
