@@ -54,22 +54,18 @@ class BlockingConnection(Closable):
 
     Attributes:
         directory: The peer's runtime directory.
+        protocol: The peer's protocol number.
         socket: The connected socket.
         welcome: The peer's reply to the handshake.
     """
 
     def __init__(self, timeout_s: float) -> None:
+        self.protocol = PROTOCOL
         self._timeout_s = timeout_s  # of a request
         self._owner_pid = forks.current_pid()
         self._send_lock = forks.lock()
 
-    def _handshake(
-        self,
-        directory: Path,
-        sock: local_socket.Connection,
-        protocol: int = PROTOCOL,
-        torch_version: str = "",
-    ) -> None:
+    def _handshake(self, directory: Path, sock: local_socket.Connection, torch_version: str = "") -> None:
         """Take over a connected socket and greet the peer. The socket is closed if that fails."""
         self.directory = directory
         self.socket = sock
@@ -77,7 +73,7 @@ class BlockingConnection(Closable):
         self._has_hung_up = False
         # It is not validated, so that it may name any protocol.
         hello = session.LocalHello.model_construct(
-            protocol=protocol,
+            protocol=self.protocol,
             pid=os.getpid(),
             version=frogzmq.__version__,
             torch=torch_version,
@@ -165,8 +161,7 @@ class BlockingConnection(Closable):
 class ControlConnection(BlockingConnection):
     """A connection to the peer in ``directory``; a context manager.
 
-    ``protocol`` is the peer's protocol number. ``pid`` is its process id, or 0 if it is in another pid
-    namespace.
+    ``pid`` is the peer's process id, or 0 if it is in another pid namespace.
 
     Raises:
         NoPeerRunning: No peer listens there.
@@ -177,10 +172,9 @@ class ControlConnection(BlockingConnection):
         super().__init__(timeout_s)
         self.directory = directory
         self._env = env
-        self.protocol = PROTOCOL
         self._is_ephemeral = False  # whether the peer exits when its last job ends
         try:
-            self._handshake(directory, self._connect(), self.protocol)
+            self._handshake(directory, self._connect())
         except VersionMismatch as mismatch:
             # `theirs` is 0 in an error that the peer sent. Any other value means that the error was raised
             # here, because the peer's reply cannot be decoded, and a second attempt would not help.
@@ -191,7 +185,7 @@ class ControlConnection(BlockingConnection):
             if len(others) != 1:
                 raise
             self.protocol = others.pop()
-            self._handshake(directory, self._connect(), self.protocol)
+            self._handshake(directory, self._connect())
         self._is_ephemeral = self.welcome.ephemeral
         self.pid = local_socket.credentials(self.socket).pid
 
