@@ -90,7 +90,8 @@ def test_member_that_fails_is_reported(peers, join) -> None:
     assert ") failed: The disk is full." in output
 
 
-def test_request_is_repeated_until_the_member_leaves(peers, join) -> None:
+def test_request_is_repeated_until_the_member_leaves(peers, join, monkeypatch) -> None:
+    monkeypatch.setattr("frogzmq.fabric.client.jobs.STOP_RENEWAL_S", 0.0)
     member = join(peers[1])
     with ThreadPoolExecutor() as pool:
         pool.submit(lambda: (member.wait_for_stop(), leave_on_request(member)))

@@ -19,8 +19,8 @@ import numpy.typing as npt
 from frogzmq.base.platform import files, forks
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.fabric.memory.arena import PREFIX
-from frogzmq.fabric.wire.local import encode_lease, encode_release_lease
-from frogzmq.fabric.wire.messages.session import LeaseReply
+from frogzmq.fabric.wire.local import encode
+from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, ReleaseLease
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.
 BYTE = np.dtype(np.uint8)  # numpy accepts a dtype instance faster than the scalar type.
@@ -160,7 +160,7 @@ class LeasePool:
                 self._pending_requests[request] = size
         self._unlease(evicted)
         if request:
-            self._send(encode_lease(request, size))
+            self._send(encode(Lease(request, size)))
         return None
 
     def on_leased(self, message: LeaseReply) -> None:
@@ -202,7 +202,7 @@ class LeasePool:
 
     def _unlease(self, blocks: list[LeasedBlock]) -> None:
         for block in blocks:
-            self._send(encode_release_lease(block.seg, block.off))
+            self._send(encode(ReleaseLease(block.seg, block.off)))
 
 
 class BlocksInUse:

@@ -23,7 +23,7 @@ from support.running.waiting import wait_until
 from frogzmq import __version__
 from frogzmq.backend.rendezvous import new_group
 from frogzmq.errors import VersionMismatch
-from frogzmq.fabric.client import client
+from frogzmq.fabric.runtime import control
 from frogzmq.fabric.wire import messages
 from frogzmq.fabric.wire.messages import PROTOCOL, session
 
@@ -36,7 +36,7 @@ PATCH_PROTOCOL = f"import frogzmq.fabric.wire.messages as m; m.PROTOCOL = {NEXT_
 @contextmanager
 def using_protocol(number: int) -> Iterator[None]:
     """Make this rank use another protocol version with its peer and with the other ranks."""
-    modules: list[Any] = [messages, session, client]
+    modules: list[Any] = [messages, session, control]
     for module in modules:
         module.PROTOCOL = number
     try:

@@ -22,7 +22,7 @@ from frogzmq.fabric.wire import local as w
 from frogzmq.fabric.wire.descriptors import decode_descriptor
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA, Identity
-from frogzmq.fabric.wire.messages.collectives import Explain, ExplainReply, Post, Ready
+from frogzmq.fabric.wire.messages.collectives import Explain, ExplainReply, Freed, Post, Ready, Result
 from frogzmq.fabric.wire.messages.groups import (
     Failed,
     JoinGroup,
@@ -33,7 +33,14 @@ from frogzmq.fabric.wire.messages.groups import (
     Member,
 )
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
-from frogzmq.fabric.wire.messages.session import Error, Lease, LocalHello, LocalWelcome, ReleaseLease
+from frogzmq.fabric.wire.messages.session import (
+    Error,
+    Lease,
+    LeaseReply,
+    LocalHello,
+    LocalWelcome,
+    ReleaseLease,
+)
 
 ARENA_BYTES = 1 << 30
 REDUCE_FUNCTIONS = {
@@ -201,7 +208,7 @@ class FakePeer:
             off, self.next_offset = self.next_offset, self.next_offset + message.size
         self.leased += message.size
         self.sizes[off] = message.size
-        conn.send(w.encode_lease_reply(message.req, 0, off, message.size))
+        conn.send(w.encode(LeaseReply(message.req, 0, off, message.size)))
 
     def _on_unlease(self, conn: local_socket.Connection, message: ReleaseLease) -> None:
         size = self.sizes[message.off]
@@ -248,19 +255,19 @@ class FakePeer:
             gets_result |= d.kind == OpKind.BROADCAST and rank != d.root
             gets_result |= d.kind == OpKind.REDUCE and rank == d.root
             if not gets_result:
-                conn.send(w.encode_result(handle, seq, NODATA | FINAL, 0, 0, 0, 0))
+                conn.send(w.encode(Result(handle, seq, NODATA | FINAL, 0, 0, 0, 0)))
             elif len(result) <= limits.INLINE_BYTES:
                 size = len(result)
-                conn.send(w.encode_result(handle, seq, INLINE | FINAL, 0, 0, size, size, result.tobytes()))
+                conn.send(w.encode(Result(handle, seq, INLINE | FINAL, 0, 0, size, size, result.tobytes())))
             else:
                 if off < 0:
                     off, self.next_offset = self.next_offset, self.next_offset + len(result)
                     self.arena[off : off + len(result)] = result
                 half = len(result) // 2
-                conn.send(w.encode_result(handle, seq, 0, 0, off, half, len(result)))
-                conn.send(w.encode_result(handle, seq, FINAL, 0, off, len(result), len(result)))
+                conn.send(w.encode(Result(handle, seq, 0, 0, off, half, len(result))))
+                conn.send(w.encode(Result(handle, seq, FINAL, 0, off, len(result), len(result))))
             if op.posts[rank].flags == 0:
-                conn.send(w.encode_freed(handle, seq))
+                conn.send(w.encode(Freed(handle, seq)))
 
 
 def _compute_result(op: _Op) -> np.ndarray:

@@ -14,6 +14,7 @@ from frogzmq.base.types import Descriptor
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.messages import PROTOCOL
 from frogzmq.fabric.wire.messages.base import INLINE, Identity
+from frogzmq.fabric.wire.messages.collectives import Post
 from frogzmq.fabric.wire.messages.groups import GroupOptions, LocalJoin, Member
 from frogzmq.fabric.wire.messages.monitoring import Peek, PeekReply
 from frogzmq.fabric.wire.messages.session import LocalHello, LocalWelcome
@@ -104,7 +105,7 @@ class Local:
     def post(self, seq: int, descriptor: Descriptor, data: bytes, *, handle: int = 1) -> None:
         """Post an operation with an inline contribution."""
         self.send(
-            local.encode_post(handle, seq, INLINE, 0, 0, len(data), len(data), descriptor.encoded, data)
+            local.encode(Post(handle, seq, INLINE, 0, 0, len(data), len(data), descriptor.encoded, data))
         )
 
     def close(self) -> None:

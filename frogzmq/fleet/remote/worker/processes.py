@@ -7,14 +7,13 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Collection, Mapping
-from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.base.compat import module_command
 from frogzmq.base.platform import children, processes, signals, terminal
 from frogzmq.errors import FrogError
-from frogzmq.fabric.client.local_connection import LocalConnection
+from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.config import (
     JOB_OUTPUT_VARIABLE,
     QUEUED_JOB_VARIABLE,
@@ -26,7 +25,7 @@ from frogzmq.fabric.config import (
 from frogzmq.fabric.runtime.control import ANSWER_TIMEOUT_S
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.wire.launch import JobSpec
-from frogzmq.fabric.wire.messages.stopping import TeamStopReply, WorkerStopRequest
+from frogzmq.fabric.wire.messages.stopping import STOP_WORKER_JOB, WorkerStop
 from frogzmq.fleet.local.queries import needs_other_machines
 from frogzmq.integrations.programs.hooks import Hooks
 
@@ -122,13 +121,13 @@ def stop_team(runtime_dir: Path, directory: Path, requester: str) -> bool:
     """
     if not is_listening(runtime_dir):
         return False
+    request = WorkerStop(requester=requester, worker_job=directory.name).model_dump_json().encode()
     try:
-        with closing(LocalConnection(runtime_dir)) as connection:
-            connection.send(WorkerStopRequest(req=1, requester=requester, worker_job=directory.name))
-            reply = connection.receive(ANSWER_TIMEOUT_S)
+        with RemoteCalls(runtime_dir) as calls:
+            calls.call(calls.me.peer, STOP_WORKER_JOB, request, ANSWER_TIMEOUT_S)
     except FrogError:
         return False
-    return isinstance(reply, TeamStopReply) and bool(reply.members)
+    return True
 
 
 class JobProcesses:
