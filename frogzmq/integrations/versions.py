@@ -18,7 +18,7 @@ TESTED_VERSIONS = {
     "lightning": (2, 6),
     "pytorch-lightning": (2, 6),
     "transformers": (5, 27),
-    "trl": (1, 20),
+    "trl": (1, 21),
 }
 
 _warned: set[str] = set()
