@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from frogzmq.team.state.checkpoint import Checkpoint
     from frogzmq.team.team import Team
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 _imported_at = time.time()  # a file that has changed since then was written while the script was running
 
 __all__ = [
