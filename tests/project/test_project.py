@@ -14,6 +14,7 @@ from pathlib import Path
 import grimp
 import pytest
 from hatchling.builders.wheel import WheelBuilder
+from pydantic import BaseModel
 
 import frogzmq
 from frogzmq.base.compat import tomllib
@@ -135,14 +136,24 @@ def test_generated_pages_are_up_to_date(tool: str) -> None:
 
 def test_the_configuration_page_describes_every_setting() -> None:
     page = (ROOT / "docs" / "reference" / "configuration.md").read_text()
-    assert set(re.findall(r"^\| `(FROGZMQ_[A-Z_]+)`", page, re.MULTILINE)) == set(VARIABLES)
-    peer = page[page.index("## Peer settings") : page.index("## Lab layouts")]
+    listed = set(re.findall(r"^\| `(FROGZMQ_[A-Z_]+)`", page, re.MULTILINE))
+    assert listed <= set(VARIABLES)
+    for name in set(VARIABLES) - listed:  # only variables that frogzmq itself sets may be left out
+        assert re.search(r"\bsets? this\b", VARIABLES[name][0]), name
+    peer = page[page.index("## Peer settings") :]
     rows = re.findall(r"^\| `(\w+)` \| [^|]+ \| (.*?) \|", peer, re.MULTILINE)
     assert [key for key, _ in rows] == list(PeerConfig.model_fields)
     assert all(meaning for _, meaning in rows)
-    layout, scenario = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
-    assert len(Layout.model_validate(tomllib.loads(layout)).hosts) == 3
-    assert Scenario.model_validate(tomllib.loads(scenario)).peers == 1000
+
+
+@pytest.mark.parametrize(("heading", "model"), [("Lab layouts", Layout), ("Simulator scenarios", Scenario)])
+def test_the_commented_example_is_valid_and_shows_every_key(heading: str, model: type[BaseModel]) -> None:
+    section = (ROOT / "peers" / "README.md").read_text().partition(f"## {heading}")[2]
+    example = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)[0]
+    model.model_validate(tomllib.loads(example))
+    schema = model.model_json_schema()
+    keys = {key for part in (schema, *schema["$defs"].values()) for key in part.get("properties", ())}
+    assert keys == set(re.findall(r"^\[*(\w+)(?: = |\])", example, re.MULTILINE))
 
 
 @pytest.mark.parametrize("path", [".ci/run", "tools/peek"])

@@ -1,4 +1,4 @@
-"""Generate ``docs/reference/configuration.md`` from the models that validate the settings.
+"""Generate ``docs/reference/configuration.md`` from ``frogzmq/fabric/config.py``.
 
 ``python tools/generate/settingsdoc.py`` writes the file. ``--check`` only checks that it is up to date.
 """
@@ -11,16 +11,32 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import BaseModel, BeforeValidator
+from pydantic import BeforeValidator
 from pydantic.fields import FieldInfo
 from wiredoc import docs_of, table, write_or_check
 
 from frogzmq.fabric import config
-from frogzmq.workbench.lab import layout
-from frogzmq.workbench.simulator import scenario
 
 TARGET = Path(__file__).resolve().parents[2] / "docs" / "reference" / "configuration.md"
-DOCS = {module: docs_of(inspect.getsource(module)) for module in (config, layout, scenario)}
+DOCS = docs_of(inspect.getsource(config))
+INTERNAL_VARIABLES = {
+    "FROGZMQ_DEFAULT_THREADS",
+    "FROGZMQ_GPU_INDICES",
+    "FROGZMQ_HAS_TURN",
+    "FROGZMQ_HOOKS",
+    "FROGZMQ_JOB_OUTPUT",
+    "FROGZMQ_LAUNCH",
+    "FROGZMQ_LOGIN_VARIABLES",
+    "FROGZMQ_QUEUED_JOB",
+    "FROGZMQ_RESTARTED",
+    "FROGZMQ_SERVICE_HOSTS",
+    "FROGZMQ_STARTS",
+    "FROGZMQ_STORE",
+    "FROGZMQ_SWEEP_LINE",
+    "FROGZMQ_SYNC_OUTPUT",
+    "FROGZMQ_WORKER_JOB",
+}
+"""Variables that only frogzmq sets, for the processes that it starts. The page leaves them out."""
 
 INTRO = """# Configuration
 
@@ -29,14 +45,14 @@ INTRO = """# Configuration
 All settings are optional. An invalid value or an unknown key is an error that says where it was set and what
 is allowed. An unknown environment variable that starts with `FROGZMQ_` causes only a warning.
 
-Units and keywords are case-insensitive. Whitespace around the value of a `FROGZMQ_` variable is ignored.
-Files are UTF-8, or what their byte order mark says, and have [limits](tuning.md#input).
+Units and keywords are case-insensitive. The formats of the testbed's layouts and scenarios are described
+with the [example files](../../peers/README.md).
 """
 VARIABLES = """## Environment variables
 
 These variables apply to ranks, launchers and peers. `FROGZMQ_MODE`, `FROGZMQ_ORDER`, `FROGZMQ_RECEIPTS` and
 `FROGZMQ_VERIFY` must be the same on all ranks of a group. To set them for one group, pass
-`pg_options=frogzmq.Options(...)`.
+`pg_options=frogzmq.Options(...)`. Launchers and workers set further `FROGZMQ_` variables for their own use.
 """
 DIRECTORIES = """## Directories and identity
 
@@ -88,34 +104,6 @@ Put these settings in a TOML file. Pass it to `frogzmq peer --config FILE`, or s
 path, which also applies to a peer that a job starts. A running peer keeps its settings until it restarts.
 Paths can contain `~` and environment variables. See the [example files](../../peers/README.md).
 """
-LAYOUT = """## Lab layouts
-
-A layout is a TOML file that describes an [emulated network](../development/testbed.md#emulated-networks). Use
-it with `frogzmq lab run my-lab.toml -- python train.py`.
-
-```toml
-hosts = [
-    { name = "seattle-1", site = "seattle", up = "40Mbit", down = "200Mbit" },
-    { name = "seattle-2", site = "seattle", up = "40Mbit", down = "200Mbit" },
-    { name = "newyork", up = "20Mbit", down = "500Mbit", queue = "256KiB" },
-]
-paths = [{ between = ["seattle", "newyork"], delay = "35ms", loss = "0.5%" }]
-```
-"""
-SCENARIO = """## Simulator scenarios
-
-A scenario is a TOML file that describes a
-[membership simulation](../development/testbed.md#membership-simulation). Run it with
-`frogzmq sim my-scenario.toml`.
-
-```toml
-about = "One machine on a LAN fails every 30 seconds"
-peers = 1000
-lasts = "10min"
-events = [{ at = "60s", do = "crash", again = "30s", times = 10 }]
-expect = { death_known_s = 10, false_deaths = 0 }
-```
-"""
 
 
 def scaled(units: dict[str, float]) -> Callable[[float], str]:
@@ -134,9 +122,6 @@ QUANTITIES: dict[Any, tuple[str, Callable[[Any], str]]] = {
         scaled({"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "": 1}),
     ),
     config.as_rate: ("rate, such as `'40Mbit'`", scaled({"Gbit": 1e9, "Mbit": 1e6, "kbit": 1e3})),
-    config.as_seconds: ("duration, such as `'35ms'`", scaled({"min": 60, "s": 1, "ms": 1e-3, "us": 1e-6})),
-    config.as_fraction: ("percentage, such as `'0.5%'`", lambda value: f"'{value * 100:g}%'"),
-    layout._as_queue: ("duration or bytes, such as `'100ms'` or `'256KiB'`", scaled({"ms": 1e-3})),
 }
 """Maps the parser of a quantity to a description of its syntax and a formatter for its default."""
 
@@ -166,10 +151,7 @@ def value_text(kind: Any, metadata: list[Any]) -> str:
     if origin is Literal:
         return ", ".join(f"`{word}`" for word in args)
     if origin in (list, tuple):
-        item_text = value_text(args[0], [])
-        return "list of tables" if item_text == "table" else "list of strings"
-    if origin is dict or issubclass(kind, BaseModel):
-        return "table"
+        return "list of strings"
     if kind is not int:
         return "`true`, `false`" if kind is bool else "string"
     bounds = {
@@ -185,9 +167,7 @@ def value_text(kind: Any, metadata: list[Any]) -> str:
 def default_text(info: FieldInfo) -> str:
     """Format a field's default. The result is empty if the field's docstring explains the default."""
     value = info.default
-    if info.is_required():
-        return "required"
-    if value is None or value in ("", [], {}) or isinstance(value, BaseModel):
+    if value is None or value in ("", []):
         return ""
     known = quantity(flatten(info.metadata))
     if known is not None:
@@ -195,31 +175,22 @@ def default_text(info: FieldInfo) -> str:
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def keys(model: type[BaseModel]) -> Iterator[str]:
-    """Yield the lines of the Markdown table of a model's keys."""
-    docs = next(docs for module, docs in DOCS.items() if module.__name__ == model.__module__)
+def peer_settings() -> Iterator[str]:
+    """Yield the lines of the Markdown table of the peer's settings."""
     rows: list[tuple[str, ...]] = [("Key", "Type", "Description", "Default")]
-    for name, info in model.model_fields.items():
-        meaning = docs.get(f"{model.__name__}.{name}", "")
+    for name, info in config.PeerConfig.model_fields.items():
         value = value_text(info.annotation, flatten(info.metadata))
-        rows.append((f"`{info.alias or name}`", value, meaning, default_text(info)))
+        rows.append((f"`{name}`", value, DOCS[f"PeerConfig.{name}"], default_text(info)))
     yield from table(*rows)
 
 
 def document() -> str:
     """Return the text of the page."""
-    variables = [(f"`{name}`", *texts) for name, texts in config.VARIABLES.items()]
+    variables = [
+        (f"`{name}`", *texts) for name, texts in config.VARIABLES.items() if name not in INTERNAL_VARIABLES
+    ]
     lines = [INTRO, VARIABLES, *table(("Variable", "Description", "Default"), *variables)]
-    lines += [DIRECTORIES, PEER, *keys(config.PeerConfig), LAYOUT, *keys(layout.Layout)]
-    for name, part in (
-        ("hosts", layout.Host),
-        ("uplinks", layout.SharedUplink),
-        ("paths", layout.PathRule),
-        ("networks", layout.Network),
-    ):
-        lines += [f"### Entries of `{name}`\n", *keys(part)]
-    lines += [SCENARIO, *keys(scenario.Scenario), "### `links`\n", *keys(scenario.Links)]
-    lines += ["### Entries of `events`\n", *keys(scenario.Event)]
+    lines += [DIRECTORIES, PEER, *peer_settings()]
     return "\n".join(lines).rstrip() + "\n"
 
 
