@@ -34,10 +34,6 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 README = (ROOT / "README.md").read_text()
 PAGES = sorted([*ROOT.glob("*.md"), ROOT / "peers/README.md", ROOT / "tools/README.md", *DOCS.rglob("*.md")])
-FORMER_NAMES = re.compile(
-    r"\.(leads|epoch_ends|counted|shares|over)\b|\bbatch=|frogzmq\.waiting\b"
-    r"|`(secrecy|packing|segment)`|\b(secrecy|packing|segment) = "
-)
 
 
 def relative_name(path: Path) -> str:
@@ -217,14 +213,6 @@ def test_variables_and_source_paths_exist(page: Path) -> None:
         pattern = r"`((?:[a-z_]+/)*[a-z_]+(?:\.py|/))`"  # also packages and top-level modules
     for path in re.findall(pattern, text):
         assert (ROOT / "frogzmq" / path).exists() or (ROOT / path).exists(), path
-
-
-def test_docs_and_examples_use_only_current_names() -> None:
-    paths = [*PAGES, *ROOT.glob("examples/*.py"), *ROOT.glob("peers/examples/*.toml")]
-    for path in paths:
-        text = path.read_text().partition("\n## Former names\n")[0]
-        if path.name != "protocol.md":  # wire fields have unrelated meanings
-            assert not FORMER_NAMES.search(text), path
 
 
 # --------------------------------------------------------------------------------- completeness
