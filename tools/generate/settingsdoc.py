@@ -45,7 +45,10 @@ INTRO = """# Configuration
 All settings are optional. An invalid value or an unknown key is an error that says where it was set and what
 is allowed. An unknown environment variable that starts with `FROGZMQ_` causes only a warning.
 
-Units and keywords are case-insensitive. The formats of the testbed's layouts and scenarios are described
+Units and keywords are case-insensitive. Sizes such as `4MB` are decimal, whereas `4MiB` and `4M` are binary.
+Durations take `us`, `ms`, `s`, `m` or `min`, `h` and `d`, and sums such as `1h30m`.
+
+The formats of the testbed's layouts and scenarios are described
 with the [example files](../../peers/README.md).
 """
 VARIABLES = """## Environment variables
@@ -74,7 +77,7 @@ A user has one identity and one peer per machine. A job started from cron, `su` 
 `XDG_STATE_HOME` replaces `~/.local/state`; if you set it, set it for cron jobs too.
 
 If there is a second key in `MACHINE-tmp`, the key that is paired with other machines is used. If both or
-neither are paired, the one in `MACHINE` is used. Neither is deleted, and `frogzmq doctor` reports both.
+neither are paired, the one in `MACHINE` is used.
 
 A directory named by `FROGZMQ_RUNTIME_DIR` or `--runtime-dir` is both the runtime and the state directory. It
 therefore acts as a separate machine with its own key, unless it is one of the default runtime directories. If
