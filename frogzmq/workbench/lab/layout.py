@@ -59,7 +59,7 @@ Queue = Annotated[int | float, BeforeValidator(_as_queue), Field(gt=0, le=1 << 3
 
 
 class _LayoutModel(BaseModel):
-    """Base class of the layout models. Field docstrings are rendered into docs/reference/configuration.md."""
+    """Base class of the layout models. peers/README.md has an example with every key."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 

@@ -1,7 +1,6 @@
 """The scenario file format for ``frogzmq sim``: the number of peers, their links, events and expectations.
 
-The built-in scenarios are in ``peers/scenarios``. The field docstrings of the models below are rendered into
-docs/reference/configuration.md.
+The built-in scenarios are in ``peers/scenarios``. ``peers/README.md`` has an example with every key.
 """
 
 from __future__ import annotations
