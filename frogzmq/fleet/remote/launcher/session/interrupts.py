@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
@@ -23,8 +23,9 @@ class Interrupts:
     def __init__(self, display: Display, subject: str = "job") -> None:
         self._display = display
         self._subject = subject
-        self._pending: deque[float] = deque()  # the times of Ctrl-Cs that have not been handled yet
-        self._handled: list[float] = []
+        self._pressed_at = -math.inf
+        self._presses = 0
+        self._handled = 0  # of those presses
 
     def catching(self) -> AbstractContextManager[None]:
         """Outside of this, Ctrl-C raises ``KeyboardInterrupt``."""
@@ -49,27 +50,25 @@ class Interrupts:
     def _on_interrupt(self, *_: object) -> None:
         self._display.ignore_closed_pipes()  # Ctrl-C also ends the rest of a pipeline, such as `tee`
         now = time.monotonic()
-        if not self._pending or now >= self._pending[-1] + REPEAT_S:
-            self._pending.append(now)
-        if len(self._pending) >= MAX_PRESSES:  # the command is busy, for example with a download
+        if now >= self._pressed_at + REPEAT_S:
+            self._pressed_at = now
+            self._presses += 1
+        if self._presses - self._handled >= MAX_PRESSES:  # the command is busy, for example with a download
             raise KeyboardInterrupt
 
     def take(self) -> Iterator[bool]:
         """Yield for each new Ctrl-C whether it kills."""
-        while self._pending:
-            pressed_at = self._pending.popleft()
-            if self._handled and pressed_at < self._handled[-1] + REPEAT_S:
-                continue
-            self._handled.append(pressed_at)
-            if len(self._handled) == 1:
+        while self._handled < self._presses:
+            self._handled += 1
+            if self._handled == 1:
                 self._display.say(
                     f"Stopping the {self._subject}. A Team saves a checkpoint first. Press Ctrl-C again to "
                     "kill it."
                 )
-            elif len(self._handled) == 2:
+            elif self._handled == 2:
                 self._display.say(
                     f"Killing the {self._subject}'s processes. Press Ctrl-C to stop waiting for that."
                 )
             else:
                 raise KeyboardInterrupt
-            yield len(self._handled) > 1
+            yield self._handled > 1
