@@ -24,19 +24,16 @@ from frogzmq.fleet.remote.launcher.records import DeliveryRecord
 from frogzmq.fleet.remote.launcher.salvage import salvage
 from frogzmq.fleet.remote.names import join_names
 
-DIGEST_CHARS = 64
-
 
 class Plan(NamedTuple):
     """How the machines' outputs are delivered."""
 
     merge: Merge
     versions: list[Version]  #: The outputs, without their stale copies of synchronized files.
-    contents: list[str]  #: The digests of the snapshots whose directories are created.
-    deletes: bool  #: Whether shipped directories that those lack are deleted.
-    is_whole: bool  #: Whether this is everything that the job has written.
-    is_comparable: bool  #: Whether equal files show that the machines agree. Synchronized ones do not.
-    keeps_replaced: bool  #: Whether the shipped files that it replaces are set aside.
+    deletes: bool = False  #: Whether shipped directories that the outputs lack are deleted.
+    is_salvaged: bool = False  #: Whether it has only the files that are known to be whole.
+    is_comparable: bool = False  #: Whether equal files show that machines agree. Synchronized ones do not.
+    keeps_replaced: bool = False  #: Whether the shipped files that it replaces are set aside.
 
 
 def plan_delivery(
@@ -67,19 +64,19 @@ def plan_delivery(
         files = salvage(snapshot, onward, base, staged, is_missing=bool(record.missing or behind))
         merge = _plan_exactly(files, versions, current, {**base, **delivered}, local)
         merge.held_back = [choice for choice in merge.held_back if choice.digest != base.get(choice.path)]
-        record.snapshot, contents, deletes = files, [], False
-    else:
-        delivered = delivered if points else {}  # only a snapshot tells stale copies from changes
-        current = [version._replace(rewritten={*version.rewritten, *delivered}) for version in current]
-        merge = plan_merge(current, {**base, **delivered}, local)
-        record.snapshot, contents = None, [key[:DIGEST_CHARS] for key in versions]
-        deletes = any(version.is_finished for version in current)
-    in_place = record.snapshot or {}
-    record.outdated = {path: in_place[path] for _, path, _ in merge.held_back if path in in_place}
-    is_whole = record.snapshot is None
-    keeps_replaced = not is_whole or has_lost_machine
-    is_comparable = is_whole and not any(point.number for point in points.values())
-    return Plan(merge, current, contents, deletes, is_whole, is_comparable, keeps_replaced)
+        record.snapshot = files
+        record.outdated = {path: files[path] for _, path, _ in merge.held_back if path in files}
+        return Plan(merge, current, is_salvaged=True, keeps_replaced=True)
+    delivered = delivered if points else {}  # only a snapshot tells stale copies from changes
+    current = [version._replace(rewritten={*version.rewritten, *delivered}) for version in current]
+    record.snapshot, record.outdated = None, {}
+    return Plan(
+        plan_merge(current, {**base, **delivered}, local),
+        current,
+        deletes=any(version.is_finished for version in current),
+        is_comparable=not any(point.number for point in points.values()),
+        keeps_replaced=has_lost_machine,
+    )
 
 
 def _complete(

@@ -289,7 +289,8 @@ class Delivery:
         base = {path: file.digest for path, file in self._base.items()}
         plan = self._plan(versions, incoming, base, local, previous, record)
         merge = plan.merge
-        incoming.select(plan.contents)
+        if not plan.is_salvaged:
+            incoming.select(snapshot_of(key).content for key in versions)
         comparison = Comparison(plan.versions, base, merge.differing, incoming.staged)
         if self._was_shipped and plan.deletes and not self._is_file:
             shipped = destination.directories_before(self._job.info.created_at)
@@ -310,7 +311,7 @@ class Delivery:
             merge.differing = [choice for choice in merge.differing if not comparison.is_routine(choice.path)]
             destination.set_aside(routine, incoming.staged, "")
             self._set_aside(merge, incoming.staged, comparison, "would replace local changes")
-            if has_replaced or not (plan.is_whole or self._is_live):
+            if has_replaced or plan.is_salvaged:
                 self._report(explain_loss(self._job, self._name, merge, record, has_replaced=has_replaced))
             record.digests = self._complete(versions)
         finally:  # after an interruption, the files that were written must not count as the user's
@@ -330,15 +331,7 @@ class Delivery:
             current = list(versions.values())
             merge = plan_live(current, base, local, incoming.staged, self._unfinished, self._directory)
             record.live = sorted({*record.live, *(choice.path for choice in merge.writes)})
-            return Plan(
-                merge,
-                current,
-                contents=[snapshot_of(key).content for key in versions],
-                deletes=False,
-                is_whole=False,
-                is_comparable=False,
-                keeps_replaced=False,
-            )
+            return Plan(merge, current)
         # Once every machine has sent its final files, the result is as if none had been fetched earlier.
         is_final = not record.missing and not self._job.unended
         live = {path: local[path] for path in record.live if is_final and path in self._destination.delivered}
