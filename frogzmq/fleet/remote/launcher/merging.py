@@ -144,10 +144,14 @@ def _merge_file(
 def _merge_checkpoint(
     merge: Merge, directory: str, ranked: list[Version], base: Digests, local: Mapping[str, LocalFile]
 ) -> None:
+    def contents(files: Digests) -> dict[str, str]:
+        """Select the checkpoint's files, except for its lock."""
+        paths = [path for path in files if _directory_of(path) == directory and path != f"{directory}lock"]
+        return {path: files[path] for path in paths}
+
     def description(files: Digests) -> dict[str, str]:
         """Select the manifests and the markers."""
-        paths = [path for path in files if _directory_of(path) == directory and path != f"{directory}lock"]
-        return {path: files[path] for path in paths if not is_chunk(path)}
+        return {path: digest for path, digest in contents(files).items() if not is_chunk(path)}
 
     def last_step(version: Version) -> int:
         return max(map(_step, description(version.files)), default=-1)
@@ -165,7 +169,8 @@ def _merge_checkpoint(
         is_fetched = description(version.files) == stored
         return has_ended, last_step(version), has_failed_as_leader, version.rank(is_fetched=is_fetched)
 
-    shipped, stored = description(base), description({path: file.digest for path, file in local.items()})
+    existing = contents({path: file.digest for path, file in local.items()})
+    shipped, stored = description(base), description(existing)
     has_leader_finished = any(version.is_leader and version.is_finished for version in ranked)
     changed = list(filter(has_changed, ranked))
     holders = [version for version in changed or ranked if last_step(version) >= 0]
@@ -182,14 +187,8 @@ def _merge_checkpoint(
             f"Using the checkpoint {directory or './'} of {best.machine} (step {last_step(best)}), and not "
             f"that of {', '.join(dropped)}."
         )
-    choices = [
-        Choice(best.machine, path, digest)
-        for path, digest in best.files.items()
-        if _directory_of(path) == directory and path != f"{directory}lock"
-    ]
-    existing = {path: file for path, file in local.items() if _directory_of(path) == directory}
-    existing.pop(f"{directory}lock", None)
-    outdated = {path: file for path, file in existing.items() if file.digest != best.files.get(path)}
+    choices = [Choice(best.machine, path, digest) for path, digest in contents(best.files).items()]
+    outdated = {path: local[path] for path, digest in existing.items() if digest != best.files.get(path)}
     if not all(file.is_replaceable for file in outdated.values()):
         merge.conflicts += choices
         return
