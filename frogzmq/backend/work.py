@@ -18,7 +18,6 @@ done. The outcome is the same whether the operation fails before the end of the 
 
 from __future__ import annotations
 
-import os
 import queue
 import sys
 import threading
@@ -47,7 +46,6 @@ from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.client.segments import Series
 from frogzmq.fabric.core.events import ANY_RANK
 
-IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32
 """The maximum number of threads that complete futures. Each callback that blocks on a collective uses one."""
 
@@ -398,66 +396,45 @@ class CompositeWork(GroupWork):
 
 
 class FutureCompleter:
-    """A thread pool that completes futures.
+    """A thread pool that completes futures. It grows whenever all threads are busy, up to ``MAX_THREADS``.
 
-    It starts a thread whenever all of its threads are busy, up to ``MAX_THREADS``. Threads exit when they are
-    idle or the pool is stopped. A None in the job queue asks one thread to exit.
+    Python would wait at exit for a ``ThreadPoolExecutor``, even if a callback is blocked on a collective.
     """
 
     def __init__(self) -> None:
+        self._lock = forks.lock()
+        self._unfinished_jobs = 0
         self._reset()
+        forks.in_child(self._reset)  # A forked child does not inherit the threads.
 
     def _reset(self) -> None:
-        self._pid = os.getpid()
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._lock = forks.lock()
         self._threads: list[threading.Thread] = []
-        self._idle_threads = 0
-        self._pending_jobs = 0
 
     def submit(self, job: Callable[[], None]) -> None:
         """Run ``job`` on a pool thread. The job is allowed to block."""
-        if self._pid != os.getpid():
-            self._reset()  # A forked child does not inherit the threads.
         with self._lock:
-            self._pending_jobs += 1
-            if self._pending_jobs > self._idle_threads and len(self._threads) < MAX_THREADS:
-                thread = threading.Thread(target=self._run, name="frogzmq-futures", daemon=True)
-                self._threads.append(thread)
-                self._idle_threads += 1
-                thread.start()
-        self._jobs.put(job)
+            self._unfinished_jobs += 1
+            self._jobs.put(job)
+            if len(self._threads) < min(self._unfinished_jobs, MAX_THREADS):
+                run = partial(self._run, self._jobs)
+                self._threads.append(threading.Thread(target=run, name="frogzmq-futures", daemon=True))
+                self._threads[-1].start()
 
-    def _run(self) -> None:
-        while True:
-            was_dequeued = True
-            try:
-                job = self._jobs.get(timeout=IDLE_TIMEOUT_S)
-            except queue.Empty:
-                job = None
-                was_dequeued = False
-            with self._lock:
-                if job is None and self._pending_jobs:
-                    if was_dequeued:  # Requeue the stop request, so that the pending jobs run first.
-                        self._jobs.put(None)
-                    continue
-                self._idle_threads -= 1
-                if job is None:
-                    self._threads.remove(threading.current_thread())
-                    return
-                self._pending_jobs -= 1
+    def _run(self, jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+        while (job := jobs.get()) is not None:
             job()
+            del job  # it refers to tensors
             with self._lock:
-                self._idle_threads += 1
+                self._unfinished_jobs -= 1
 
     def stop(self) -> None:
-        """Stop all threads after their remaining jobs. Called at shutdown and at exit."""
-        if self._pid != os.getpid():
-            return
+        """Stop all threads after their remaining jobs. A later job starts a new thread."""
         with self._lock:
-            threads = list(self._threads)
+            jobs, threads = self._jobs, self._threads
+            self._reset()
         for _ in threads:
-            self._jobs.put(None)
+            jobs.put(None)
         for thread in threads:
             if thread is not threading.current_thread():
                 thread.join(timeout=5)

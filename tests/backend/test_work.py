@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import queue
+import threading
 import time
+import weakref
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
-from threading import Semaphore
 
 import pytest
 import torch
 import torch.distributed as dist
 from support.ranks.spawned import run_ranks
-from support.running.waiting import DEADLINE_S, HOUR_S, wait_until
+from support.running.waiting import DEADLINE_S, wait_until
 
 import frogzmq
 from frogzmq.backend.work import FutureCompleter
@@ -212,28 +213,39 @@ def test_functional_collectives_and_profiles(tmp_path: Path, machines: Machines)
     assert run_ranks(tmp_path, profile_and_call_functional, 2, machines(1)) == [4.0, 4.0]
 
 
-class SlowJobQueue(queue.SimpleQueue[Callable[[], None] | None]):
-    """A job queue that delays a thread between dequeuing a job and marking itself as busy."""
-
-    def get(self, block: bool = True, timeout: float | None = None) -> Callable[[], None] | None:
-        job = super().get(block, timeout)
-        if job is not None:
-            time.sleep(0.2)
-        return job
-
-
-def test_completer_stops_all_threads_while_one_is_dequeuing_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("frogzmq.backend.work.IDLE_TIMEOUT_S", HOUR_S)
+def test_completer_runs_jobs_that_wait_for_each_other_and_stops_all_threads() -> None:
     completer = FutureCompleter()
-    done = Semaphore(0)
-    completer._jobs = SlowJobQueue()
-    for _ in range(2):
-        completer.submit(done.release)
-    for _ in range(2):
-        assert done.acquire(timeout=DEADLINE_S)
-    wait_until(lambda: completer._idle_threads == len(completer._threads), "all threads to be idle")
-    completer.submit(done.release)
-    wait_until(completer._jobs.empty, "a thread to dequeue the job")
+    together = threading.Barrier(3, timeout=DEADLINE_S)
+    threads: list[threading.Thread] = []
+
+    def job() -> None:
+        together.wait()
+        threads.append(threading.current_thread())
+
+    for _ in range(2):  # it can be used again after a stop
+        threads.clear()
+        for _ in range(together.parties):
+            completer.submit(job)
+        completer.stop()
+        wait_until(lambda: len(threads) == together.parties, "all jobs to finish")
+        wait_until(lambda: not any(thread.is_alive() for thread in threads), "all threads to exit")
+
+
+def test_completer_finishes_its_queued_jobs_before_it_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("frogzmq.backend.work.MAX_THREADS", 1)
+    completer = FutureCompleter()
+    done: list[int] = []
+    for number in range(100):
+        completer.submit(partial(done.append, number))
     completer.stop()
-    assert done.acquire(timeout=0)
-    wait_until(lambda: not completer._threads, "all threads to exit")
+    assert done == list(range(100))
+
+
+def test_an_idle_completer_does_not_keep_the_tensors_of_its_last_job() -> None:
+    completer = FutureCompleter()
+    tensor = torch.zeros(1)
+    reference = weakref.ref(tensor)
+    completer.submit(partial(len, tensor))
+    del tensor
+    wait_until(lambda: reference() is None, "the tensor to be freed")
+    completer.stop()
