@@ -54,6 +54,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import torch
@@ -89,8 +90,7 @@ CLAIM_TIMEOUT_S = 4.0
 # The delay before the first warning about missing ranks, and the longest interval between later warnings.
 FIRST_WARNING_S = 5.0
 MAX_WARNING_INTERVAL_S = 30.0
-# When a waiting rank first checks whether the missing ranks are waiting in another group or under an old
-# protocol version, and how often it checks after that.
+# When a waiting rank first checks whether the missing ranks wait in another group, and how often after that.
 FIRST_CHECK_S = 2.0
 CHECK_INTERVAL_S = 5.0
 # Limits the store reads of all ranks together, so large groups check less often.
@@ -636,7 +636,10 @@ class JsonStore:
 
 
 # ------------------------------------------------------------------------- process liveness
-_token = ("", 0)  # (random token, PID that created it). The PID reveals a fork.
+@lru_cache(maxsize=1)
+def _token_of(pid: int) -> str:
+    """Return a random token. A forked child gets its own, because it has another ``pid``."""
+    return secrets.token_hex(8)
 
 
 class ThisProcess:
@@ -647,12 +650,9 @@ class ThisProcess:
     """
 
     def __init__(self) -> None:
-        global _token
         self.pid = os.getpid()
         self.host = socket.gethostname()[:256]
-        if _token[1] != self.pid:
-            _token = (secrets.token_hex(8), self.pid)
-        self.token = _token[0]  # Distinguishes this process from an earlier one with the same PID.
+        self.token = _token_of(self.pid)  # Distinguishes this process from an earlier one with the same PID.
         self.kernel = processes.kernel_id()
         self.start_ticks = processes.start_ticks(self.pid)
 
@@ -750,14 +750,8 @@ def _as_dict(value: object) -> dict[str, Any]:
 # torch wraps the default group's store in two PrefixStores, for the name and the device. A subgroup adds one.
 _PREFIX_LAYERS = 2
 
-_lock = forks.lock()
-_pending_groups = 0  # The number of groups that this process is currently waiting for.
-
-
-@forks.in_child
-def _reset_pending_groups() -> None:
-    global _pending_groups
-    _pending_groups = 0
+_pending_groups: set[DeadlockCheck] = set()  # One for each group that this process is currently waiting for.
+forks.in_child(_pending_groups.clear)
 
 
 class DeadlockCheck:
@@ -785,15 +779,11 @@ class DeadlockCheck:
         self._last_beats: dict[int, int] = {}
 
     def __enter__(self) -> DeadlockCheck:
-        global _pending_groups
-        with _lock:
-            _pending_groups += 1
+        _pending_groups.add(self)
         return self
 
     def __exit__(self, exc_type: object, *_: object) -> None:
-        global _pending_groups
-        with _lock:
-            _pending_groups -= 1
+        _pending_groups.discard(self)
         if self._beat and exc_type is None:
             self._write([])
 
@@ -813,7 +803,7 @@ class DeadlockCheck:
             self._last_beats[rank] = wait_record["beat"]
             # Threads may create groups in any order, so it is a deadlock only if each process waits for one
             # group.
-            single_threaded = _pending_groups == 1 and wait_record["open"] == 1
+            single_threaded = len(_pending_groups) == 1 and wait_record["open"] == 1
             was_detected = wait_record["against"] == [self._token, self._group_text]
             if (still_waiting and single_threaded) or was_detected:
                 self._write(awaited, [wait_record["token"], wait_record["group"]])
@@ -845,7 +835,7 @@ class DeadlockCheck:
             "group": self._group_text,
             "missing": missing,
             "beat": self._beat,
-            "open": _pending_groups,
+            "open": len(_pending_groups),
             "token": self._token,
             "against": against,
         }
