@@ -23,6 +23,7 @@ from torch._C._autograd import (
 from torch._C._dynamo import eval_frame
 from torch.autograd.function import BackwardCFunction
 from torch.distributed import DistBackendError, Work
+from torch.utils._pytree import tree_leaves
 
 from frogzmq import errors
 
@@ -272,13 +273,5 @@ def _input_tensors(args: Iterable[Any]) -> list[torch.Tensor]:
     """Return the tensors in the last argument that contains any. torch passes inputs after outputs."""
     inputs: list[torch.Tensor] = []
     for value in args:
-        inputs = _flatten_tensors(value) or inputs
+        inputs = [leaf for leaf in tree_leaves(value) if isinstance(leaf, torch.Tensor)] or inputs
     return inputs
-
-
-def _flatten_tensors(value: object) -> list[torch.Tensor]:
-    if isinstance(value, torch.Tensor):
-        return [value]
-    if isinstance(value, list | tuple):
-        return [tensor for item in value for tensor in _flatten_tensors(item)]
-    return []

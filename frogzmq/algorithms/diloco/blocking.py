@@ -9,6 +9,7 @@ from torch import Tensor
 from frogzmq.algorithms.diloco.settings import OuterSettings, outer_step
 from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import untraced
+from frogzmq.backend.tensors.packing import copy_all, unpack
 
 
 @untraced
@@ -91,10 +92,7 @@ class BlockingDiLoCo:
         outer_step(self._anchor, self._velocity, pseudo_gradient, self.lr, self.momentum, self.nesterov)
         # Keep the local progress made since the exchange began. It is zero without `overlap`.
         new_parameters = self._anchor + (self._flat_parameters() - parameters_at_start)
-        parts = torch.split(new_parameters, [parameter.numel() for parameter in self._parameters])
-        with torch.no_grad():
-            for parameter, part in zip(self._parameters, parts, strict=True):
-                parameter.copy_(part.view_as(parameter))
+        copy_all(zip(self._parameters, unpack(new_parameters, self._parameters), strict=True))
         self.report.add(self.size, 0)
         return True
 
