@@ -3,6 +3,7 @@
 An entry is a directory named ``KEY-RANDOM``. It is complete once it contains ``ready.json``, whose
 modification time records its last use. Every installation has its own directory, so it is not disturbed by
 the uv process of a worker that was killed. Jobs with the same key take turns, so only the first one installs.
+Only the process that has the worker's lock (``worker.lock.exclusive``) may use a cache.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ import sys
 import sysconfig
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -28,7 +29,7 @@ from pydantic import BaseModel
 from frogzmq.base.files import explain_os_errors, file_version
 from frogzmq.base.platform import files
 from frogzmq.base.stored import StoredFormat
-from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.launch import LocalEnvironment
 from frogzmq.fleet.local.scripts import find_command
 from frogzmq.fleet.remote.concurrency import KeyLocks
@@ -46,16 +47,16 @@ from frogzmq.fleet.remote.project import select_files
 __all__ = ["Canceled", "clean", "prepare", "require_command", "shrink", "variables"]
 
 INSTALL_TIMEOUT_S = 3600.0
-LOCK_TIMEOUT_S = 60.0
 MAX_ENTRIES = 16
 MAX_BYTES = 10 << 30
 MIN_IDLE_S = 600.0  # an entry is not evicted sooner after its use, because the next job may need it
 _READY = "ready.json"
-_HOLDS = "holds"
 _BUILD_INPUTS = ("pyproject.toml", "setup.py", "setup.cfg", "*requirements*.*", "requirements/*", "VERSION*")
 _INDEX_FILES = ("*.whl", "*.gz", "*.zip", "*/index.html", "*/*.whl")
 _ENTRY_PATTERN = f"{'[0-9a-f]' * 16}-*"
 _key_locks = KeyLocks()
+_lock = threading.Lock()  # keeps an entry from being deleted between being chosen and being held
+_held: list[str] = []  # an entry's name, once for each job that uses it
 
 
 def prepare(  # noqa: PLR0913  the options are keyword-only
@@ -104,12 +105,14 @@ def prepare(  # noqa: PLR0913  the options are keyword-only
         key = _cache_key(root, wanted, base)
         files.make_private_dir(cache_dir)
         with _key_locks.hold((cache_dir, key), partial(_check_canceled, cancel)), ExitStack() as stack:
-            with _locked(cache_dir):
+            with _lock:
                 ready = _find_ready(cache_dir, key, sources)
                 entry = ready or cache_dir / f"{key}-{os.urandom(4).hex()}"
-                (holds or stack).enter_context(_hold_entry(entry))
+                _held.append(entry.name)
+                (holds or stack).callback(_held.remove, entry.name)
             if ready:
                 return _use(entry, log)
+            entry.mkdir()
             stack.callback(_evict, cache_dir)
             stack.callback(_remove_unless_ready, entry)
             env = {**_versions_without_git(local or LocalEnvironment()), **env}
@@ -141,23 +144,14 @@ def require_command(command: str, python: Path, root: Path, local: LocalEnvironm
 
 def clean(cache_dir: Path) -> None:
     """Delete every environment that is not held."""
-    if cache_dir.is_dir():
-        _evict(cache_dir, everything=True)
+    _delete(cache_dir.glob(_ENTRY_PATTERN))
 
 
 def shrink(cache_dir: Path) -> bool:
     """Delete the older half of the environments that are not held. Return whether any is gone."""
-    if not cache_dir.is_dir():
-        return False
-    with _locked(cache_dir):
-        unused = [entry for entry in cache_dir.glob(_ENTRY_PATTERN) if not _is_held(entry)]
-        unused.sort(key=_used_at)
-        victims = unused[: max(len(unused) // 2, 1)]
-        for entry in victims:
-            files.remove(entry / _READY)
-    for entry in victims:
-        files.remove_tree(entry)
-    return any(not entry.exists() for entry in victims)
+    unused = [entry for entry in cache_dir.glob(_ENTRY_PATTERN) if entry.name not in _held]
+    unused.sort(key=_used_at)
+    return _delete(unused[: max(len(unused) // 2, 1)])
 
 
 # ------------------------------------------------------------------------------------------- building
@@ -239,13 +233,10 @@ def _cache_key(root: Path, wanted: Requirements, base: Installed) -> str:
 
 
 def _digest_files(root: Path, paths: Sequence[Path]) -> str:
-    parts = []
-    for path in filter(Path.is_file, paths):
-        hasher = blake3()
-        with path.open("rb") as file:
-            while block := file.read(1 << 20):
-                hasher.update(block)
-        parts.append([path.relative_to(root).as_posix(), hasher.hexdigest()])
+    parts = [
+        [path.relative_to(root).as_posix(), blake3().update_mmap(path).hexdigest()]
+        for path in filter(Path.is_file, paths)
+    ]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
 
@@ -296,65 +287,32 @@ def _use(entry: Path, log: Callable[[str], None]) -> Path:
     return installer.interpreter(entry) if record.has_interpreter else Path(sys.executable)
 
 
-@contextmanager
-def _locked(cache_dir: Path) -> Iterator[None]:
-    """Exclude other threads and processes from choosing, holding or evicting entries."""
-    fd = files.open_file(cache_dir / "lock", os.O_RDWR | os.O_CREAT)
-    try:
-        if not files.lock(fd, LOCK_TIMEOUT_S):
-            raise DeadlineExceeded(
-                f"Another worker has locked {cache_dir} for {LOCK_TIMEOUT_S:g} s. Stop it."
-            )
-        yield
-    finally:
-        os.close(fd)
-
-
-@contextmanager
-def _hold_entry(entry: Path) -> Iterator[None]:
-    """Hold an entry with a locked file. The lock ends with this process. Enter this with the cache locked."""
-    path = entry / _HOLDS / os.urandom(8).hex()
-    path.parent.mkdir(parents=True, exist_ok=True)
-    fd = files.open_file(path, os.O_RDWR | os.O_CREAT)
-    try:
-        files.lock(fd, LOCK_TIMEOUT_S)
-        yield
-    finally:
-        os.close(fd)
-        with suppress(OSError):
-            files.remove(path)
-
-
-def _is_held(entry: Path) -> bool:
-    for path in (entry / _HOLDS).glob("*"):
-        with suppress(FileNotFoundError):
-            fd = files.open_file(path, os.O_RDWR)
-            try:
-                if not files.lock(fd, 0):
-                    return True
-            finally:
-                os.close(fd)
-    return False
-
-
 def _remove_unless_ready(entry: Path) -> None:
     if not (entry / _READY).exists():
         files.remove_tree(entry)
 
 
-def _evict(cache_dir: Path, *, everything: bool = False) -> None:
+def _evict(cache_dir: Path) -> None:
     """Remove abandoned installations, and the least recently used entries beyond the limits."""
-    with _locked(cache_dir):
-        records = {entry: _read_record(entry) for entry in cache_dir.glob(_ENTRY_PATTERN)}
-        victims = [entry for entry, record in records.items() if record is None or everything]
-        complete = [(record, entry) for entry, record in records.items() if record and entry not in victims]
-        total = 0
-        for count, (record, entry) in enumerate(sorted(complete, key=lambda item: -_used_at(item[1])), 1):
-            total += record.size
-            if (count > MAX_ENTRIES or total > MAX_BYTES) and time.time() - _used_at(entry) >= MIN_IDLE_S:
-                victims.append(entry)
-        victims = [entry for entry in victims if not _is_held(entry)]
+    victims, count, total = [], 0, 0
+    for entry in sorted(cache_dir.glob(_ENTRY_PATTERN), key=_used_at, reverse=True):
+        record = _read_record(entry)
+        if record is None:
+            victims.append(entry)
+            continue
+        count += 1
+        total += record.size
+        if (count > MAX_ENTRIES or total > MAX_BYTES) and time.time() - _used_at(entry) >= MIN_IDLE_S:
+            victims.append(entry)
+    _delete(victims)
+
+
+def _delete(entries: Iterable[Path]) -> bool:
+    """Delete the entries that are not held. Return whether any is gone."""
+    with _lock:
+        victims = [entry for entry in entries if entry.name not in _held]
         for entry in victims:
             files.remove(entry / _READY)
     for entry in victims:
         files.remove_tree(entry)
+    return any(not entry.exists() for entry in victims)

@@ -182,7 +182,7 @@ def test_an_environment_with_paths_beyond_the_limit_is_built_and_deleted(tmp_pat
     cache = tmp_path / "state/worker/environments"
     environments.prepare(root, None, cache, {}, print, None)
     environments.clean(cache)
-    assert os.listdir(cache) == ["lock"]
+    assert os.listdir(cache) == []
 
 
 def test_the_python_exe_of_a_virtual_environment_lives_to_report_the_exit_code(monkeypatch):

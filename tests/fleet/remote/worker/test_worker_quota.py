@@ -107,7 +107,7 @@ def test_results_that_have_filled_the_quota_can_be_fetched(world, machine):
 
 def test_the_oldest_unused_environment_is_evicted_if_uv_lacks_space(world, machine):
     record = {
-        "format": environments.FORMAT,
+        "format": 2,
         "has_interpreter": False,
         "size": 0,
         "warnings": [],
@@ -122,7 +122,7 @@ def test_the_oldest_unused_environment_is_evicted_if_uv_lacks_space(world, machi
         Installation._check(Mock(), not old.exists(), output)
         return recent / "bin/python"
 
-    with patch.object(environments, "prepare", prepare), environments._hold_entry(held):
+    with patch.object(environments, "prepare", prepare), patch.object(environments, "_held", [held.name]):
         start(world, machine)
     assert machine.processes is not None
     assert [entry.exists() for entry in (held, old, recent)] == [True, False, True]
