@@ -125,7 +125,7 @@ def test_a_project_is_imported_as_it_is_locally(
 
     worker.root = worker.root.rename(worker.directory / "second run")
     write_files(worker.root, {f"{package}/__init__.py": MODULE.replace("first", "edited")})
-    monkeypatch.setattr(installer, "_find_uv", lambda: pytest.fail("an edit needs no installation"))
+    monkeypatch.setattr(installer, "find_uv_bin", lambda: pytest.fail("an edit needs no installation"))
     assert worker.prepare() == python
     assert worker.run(python, "-c", PROBE, str(worker.root)) == expected.replace("first", "edited")
 

@@ -32,7 +32,7 @@ def worker(tmp_path: Path) -> Worker:
 
 
 def forbid_uv(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(installer, "_find_uv", lambda: pytest.fail("uv must not run"))
+    monkeypatch.setattr(installer, "find_uv_bin", lambda: pytest.fail("uv must not run"))
 
 
 def test_no_installer_runs_if_the_worker_has_everything(

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from packaging.specifiers import SpecifierSet
+from uv import find_uv_bin
 
 from frogzmq.base.files import DISK_FULL_ERRNOS
 from frogzmq.base.platform import processes
@@ -264,11 +265,11 @@ class Installation:
         )
 
     def _run_uv(self, arguments: Sequence[str], env: Mapping[str, str]) -> tuple[bool, str]:
-        command = [_find_uv(), "pip", "install", "--color=never", "--no-progress", "--no-python-downloads"]
+        options = ["--color=never", "--no-progress", "--no-python-downloads"]
         path = self._scratch / "output.txt"
         with path.open("wb") as output:
             process = subprocess.Popen(
-                [*command, f"--python={interpreter(self.directory)}", *arguments],
+                [find_uv_bin(), "pip", "install", *options, f"--python={interpreter(self.directory)}", *arguments],
                 cwd=self._scratch,
                 env=auxiliary_environment(env) | {"UV_NO_WRAP": "1"},  # so that no URL is split
                 stdin=subprocess.DEVNULL,
@@ -289,17 +290,6 @@ class Installation:
             if process.poll() is None:  # also end the builds that uv has started
                 processes.terminate([process, *processes.descendants_of(process.pid)], KILL_GRACE_S)
         return process.returncode == 0, _read_output(path)
-
-
-def _find_uv() -> str:
-    try:
-        import uv
-
-        return uv.find_uv_bin()
-    except (ImportError, FileNotFoundError):
-        raise ConfigError(
-            "The worker has no uv to install dependencies with. Run `pip install uv` there."
-        ) from None
 
 
 def _has_build_outputs(copy: Path, source: Path) -> bool:
