@@ -11,7 +11,6 @@ from frogzmq.fabric.config import WORKER_JOB_VARIABLE
 from frogzmq.fabric.wire.launch import JobState
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.session.summary import closing_warnings
-from frogzmq.fleet.remote.worker.cooperation import ran_alone
 from frogzmq.integrations.programs.cooperation import ALONE_FILE
 from frogzmq.integrations.programs.hooks import startup_path
 
@@ -51,10 +50,8 @@ def test_every_worker_must_have_finished_alone(other):
 
 @pytest.mark.integration
 def test_groups_stores_and_teams_are_noticed(tmp_path):
-    assert not ran_alone(tmp_path)  # nothing has watched its processes
     mark = tmp_path / ALONE_FILE
     mark.touch()
-    assert ran_alone(tmp_path)
     env = {**os.environ, "PYTHONPATH": startup_path(os.environ), WORKER_JOB_VARIABLE: str(tmp_path)}
     subprocess.run([sys.executable, "-c", WAYS_TO_COOPERATE, mark], env=env, check=True, timeout=300)
-    assert not ran_alone(tmp_path)
+    assert not mark.exists()

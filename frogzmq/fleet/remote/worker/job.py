@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from frogzmq.fabric.wire.runs import TrainingReport
 from frogzmq.fleet.local import failure_cause
 from frogzmq.fleet.local.processes import KILL_REPORT
 from frogzmq.fleet.remote.snapshots import Snapshot
-from frogzmq.fleet.remote.worker import cooperation, lifecycle, spare_space
+from frogzmq.fleet.remote.worker import lifecycle, spare_space
 from frogzmq.fleet.remote.worker.discovery import SizeMonitor
 from frogzmq.fleet.remote.worker.exports import Export
 from frogzmq.fleet.remote.worker.lifecycle import Effect, Lifecycle, Origin, Outcome, Phase
@@ -37,6 +38,7 @@ from frogzmq.fleet.remote.worker.processes import (
 )
 from frogzmq.fleet.remote.worker.records import JobRecord, visible_arguments
 from frogzmq.fleet.remote.worker.workspace import Resources, Workspace
+from frogzmq.integrations.programs.cooperation import ALONE_FILE
 
 logger = logging.getLogger(__name__)
 
@@ -310,7 +312,7 @@ class Job:
             record.ended_at = time.time()
             record.metrics = read_metrics(self.directory).model_copy(update={"curves": {}})
             record.training = read_report(self.directory)
-            record.ran_alone = record.starts > 0 and cooperation.ran_alone(self.directory)
+            record.ran_alone = record.starts > 0 and os.path.exists(self.directory / ALONE_FILE)
             self._context.ask_workers()  # for the next queued job
             reason = record.reason
             if record.outcome is JobState.FAILED and not record.starts:
