@@ -74,12 +74,12 @@ class WorkerChannel:
             remaining_s = round(max(deadline - time.monotonic(), 0.1), 1)
             reply = self._calls.call(peer_id_of(key), SERVICE, body, remaining_s)
             line, _, result = unseal(self._keys, key, b"reply" + sealed[:SALT_BYTES], reply).partition(b"\n")
-            header = _parse(_ReplyHeader, line)
+            header = parse_json(_ReplyHeader, line)
             self._tickets[key] = header.ticket
             if header.code:
                 raise from_code(header.code, header.text)
             if not header.stale:
-                return _parse(reply_type, result)
+                return parse_json(reply_type, result)
         raise IntegrityError(
             f"The worker on {peer_id_of(key)} rejected {TICKET_ATTEMPTS} requests as outdated."
         )
@@ -122,7 +122,7 @@ class WorkerEndpoint:
             raise IntegrityError("The request was not sealed with the key of the machine that sent it.")
         sealed = body[_KEY_CHARS:]
         salt = sealed[:SALT_BYTES]
-        message = _parse(_Request, unseal(self._keys, sender, b"request", sealed))
+        message = parse_json(_Request, unseal(self._keys, sender, b"request", sealed))
         is_fresh = self._accept(message.ticket, salt)
         result = code = text = ""
         if is_fresh:
@@ -151,9 +151,3 @@ class WorkerEndpoint:
                 return False
             salts.add(salt)
             return True
-
-
-def _parse(model: type[ReplyT], body: bytes) -> ReplyT:
-    parsed = parse_json(model, body)
-    assert isinstance(parsed, model)
-    return parsed
