@@ -265,11 +265,12 @@ class Installation:
         )
 
     def _run_uv(self, arguments: Sequence[str], env: Mapping[str, str]) -> tuple[bool, str]:
-        options = ["--color=never", "--no-progress", "--no-python-downloads"]
+        command = [find_uv_bin(), "pip", "install"]
+        command += ["--color=never", "--no-progress", "--no-python-downloads"]
         path = self._scratch / "output.txt"
         with path.open("wb") as output:
             process = subprocess.Popen(
-                [find_uv_bin(), "pip", "install", *options, f"--python={interpreter(self.directory)}", *arguments],
+                [*command, f"--python={interpreter(self.directory)}", *arguments],
                 cwd=self._scratch,
                 env=auxiliary_environment(env) | {"UV_NO_WRAP": "1"},  # so that no URL is split
                 stdin=subprocess.DEVNULL,
