@@ -48,16 +48,10 @@ MAX_JSON_BYTES = 64 << 20  # campaign records grow with every run
 MAX_NESTING = 32  # levels of tables and arrays, including the top level
 _UTF16_AND_UTF32_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
-_TOML_LINE = re.compile(r"at line (\d+)")
-_TOML_STRING_OR_COMMENT = re.compile(
-    r'"""(?:[^\\]|\\.?)*?(?:"{3,5}|\Z)'
-    r"|'''.*?(?:'{3,5}|\Z)"
-    r'|"[^"\\\n]*(?:\\.[^"\\\n]*)*"?'
-    r"|'[^'\n]*'?"
-    r"|#[^\n]*",
-    re.DOTALL,
-)
-_LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*[\w-]+[ \t]*){{{MAX_NESTING}}}")
+_TOML_LINE = re.compile(r"\(at line (\d+), column \d+\)$")
+_KEY_PART = r"""[\w-]+|'[^'\n]*'|"(?:[^"\\\n]|\\.)*\""""
+# This also matches within strings and comments, so it requires many more parts than a valid key has.
+_LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*(?:{_KEY_PART})[ \t]*){{{2 * MAX_NESTING}}}")
 
 
 # --------------------------------------------------------------------------- reading
@@ -98,30 +92,19 @@ def read_toml(path: Path, description: str = "configuration") -> dict[str, Any]:
 def parse_toml(text: str, path: Path) -> dict[str, Any]:
     """Parse TOML from ``path``. Raise ``ValueError`` if it is invalid, or ``ConfigError`` if too deep."""
     # Checked before parsing: tomllib needs quadratic time and memory for a key such as a.b.c.d...
-    if _LONG_DOTTED_KEY.search(_TOML_STRING_OR_COMMENT.sub("_", text)):
+    if _LONG_DOTTED_KEY.search(text):
         raise _too_deep(path)
     try:
         return _parse_limited(tomllib.loads, text, path)
     except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"{error}{_quote_error_line(text, str(error))}") from None
-
-
-def _quote_error_line(text: str, message: str) -> str:
-    """Quote the line that a parser error refers to, with a hint about the most likely mistake."""
-    match = _TOML_LINE.search(message)
-    lines = text.split("\n")
-    if match is None or int(match[1]) > len(lines):
-        return ""
-    line = lines[int(match[1]) - 1].strip()
-    if re.search("[“”„‟«»‘’‚]", line):
-        hint = "Replace the typographic quotes with straight quotes"
-    elif "\u00a0" in line:
-        hint = "Replace the no-break space with a regular space"
-    elif '"' in line and "\\" in line:
-        hint = r"Put a path with backslashes in single quotes, as in 'D:\data'"
-    else:
-        hint = 'Valid lines look like name = "text", port = 29650 or relay = true'
-    return f": {line[:MAX_QUOTED_CHARS]!r}. {hint}"
+        match = _TOML_LINE.search(str(error))
+        if match is None:
+            raise
+        line = text.split("\n")[int(match[1]) - 1].strip()
+        raise ValueError(
+            f'{error}: {line[:MAX_QUOTED_CHARS]!r}. Valid lines have straight quotes, as in name = "text", '
+            r"and a path with backslashes in single quotes, as in dir = 'D:\data'"
+        ) from None
 
 
 def read_json(path: Path, description: str) -> Any:

@@ -190,6 +190,25 @@ def test_a_long_dotted_key_is_refused_before_parsing(tmp_path: Path) -> None:
         files.read_toml(path)
 
 
+@pytest.mark.parametrize("part", ["a", "'#'", '"a\\"."', ' "" '])
+def test_a_long_key_of_quoted_parts_is_refused_before_parsing(tmp_path: Path, part: str) -> None:
+    path = tmp_path / "deep.toml"
+    path.write_text("not TOML\n" + f"{part}." * 100_000 + "a = 1")
+    with pytest.raises(ConfigError, match="limit of 32 levels"):
+        files.read_toml(path)
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [("port = 0\nname = “a”", "'name = “a”'"), ("name =\xa0'a'", r"=\\xa0"), ("a = [", "end of")],
+)
+def test_invalid_toml_is_quoted(tmp_path: Path, text: str, shown: str) -> None:
+    path = tmp_path / "peer.toml"
+    path.write_text(text, "utf-8")
+    with pytest.raises(ConfigError, match=f"not a valid TOML file: .*{shown}"):
+        files.read_toml(path)
+
+
 def test_strings_and_comments_do_not_count_as_nesting(tmp_path: Path) -> None:
     noise = "[{" * 40 + "a." * 40
     path = tmp_path / "peer.toml"
