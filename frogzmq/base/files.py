@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from frogzmq.base.compat import tomllib
 from frogzmq.base.platform.files import (
@@ -31,6 +31,7 @@ from frogzmq.base.platform.files import (
     open_directory_lock,
     open_file,
     remove,
+    rename_unless_exists,
     replace,
     too_long_path,
 )
@@ -226,27 +227,38 @@ def check_parent_dir(path: Path, source: str) -> None:
         raise ConfigError(f"{source}: The directory {directory} does not exist. Create it first.")
 
 
-def write_atomic(path: Path, text: str, description: str, *, private: bool = False) -> None:
-    """Replace a file atomically, so that it has either the old or the new content, even after an interrupt.
+@contextmanager
+def open_atomic(path: Path, *, private: bool = False, overwrite: bool = True) -> Iterator[BinaryIO]:
+    """Yield a new file that gets the name ``path`` once it is complete and on the disk. Raises ``OSError``.
 
-    With ``private``, only this user can access the file.
-
-    Raises:
-        ConfigError: If the file cannot be written. ``description`` names its content in the message.
+    With ``private``, only this user can access it. Without ``overwrite``, an existing file is kept instead.
     """
-    temp_path = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-    with explain_os_errors(f"Cannot write the {description} to {path}", path):
-        fd = open_file(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=private)
-        try:
-            with open(fd, "w", encoding="utf-8", newline="") as file:
-                file.write(text)
-                file.flush()
-                os.fsync(fd)
-            replace(temp_path, path)
-        except BaseException:
-            with suppress(OSError):
-                remove(temp_path)
-            raise
+    draft = path.with_name(f".{path.name[:32]}.{os.urandom(4).hex()}")  # the full name may leave no room
+    fd = open_file(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=private)
+    try:
+        with open(fd, "wb") as file:
+            yield file
+            file.flush()
+            os.fsync(fd)
+        if overwrite:
+            replace(draft, path)
+        else:
+            with suppress(FileExistsError):
+                rename_unless_exists(draft, path)
+    finally:
+        with suppress(OSError):
+            remove(draft)
+
+
+def write_atomic(
+    path: Path, text: str, description: str, *, private: bool = False, overwrite: bool = True
+) -> None:
+    """Write text with ``open_atomic``. A failure raises a ``ConfigError`` that names ``description``."""
+    with (
+        explain_os_errors(f"Cannot write the {description} to {path}", path),
+        open_atomic(path, private=private, overwrite=overwrite) as file,
+    ):
+        file.write(text.encode())
 
 
 @contextmanager

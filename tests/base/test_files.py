@@ -116,6 +116,15 @@ def test_failed_atomic_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pyt
     assert os.listdir(tmp_path) == ["record.json"]
 
 
+def test_an_atomic_write_can_keep_the_file_that_was_first(tmp_path: Path) -> None:
+    path = tmp_path / "key"
+    with files.open_atomic(path, overwrite=False) as file:
+        file.write(b"second")
+        files.write_atomic(path, "first", "key", overwrite=False)
+    assert path.read_text() == "first"
+    assert os.listdir(tmp_path) == ["key"]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
 def test_full_disk_errors_name_the_path(tmp_path: Path) -> None:
     raises_store_full = pytest.raises(StoreFull, match=r"^Cannot write to /dev/full: No space")

@@ -17,14 +17,13 @@ import os
 import re
 import secrets
 import struct
-from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
 from blake3 import blake3
 
-from frogzmq.base.files import decode, explain_os_errors
+from frogzmq.base.files import decode, explain_os_errors, open_atomic
 from frogzmq.base.platform import files
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
@@ -128,17 +127,8 @@ def _create(path: Path) -> None:
         files.make_private_dir(path.parent)
         check_private(path.parent)
         public, secret = (key.decode() for key in zmq.curve_keypair())
-        temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-        fd = files.open_file(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, private=True)
-        try:
-            with open(fd, "w", encoding="ascii", newline="") as file:
-                file.write(f"{_HEADER}\n{public}\n{secret}\n")
-                file.flush()
-                os.fsync(fd)
-            with suppress(FileExistsError):  # never replace a key that was created concurrently
-                files.rename_unless_exists(temp_path, path)
-        finally:
-            files.remove(temp_path)
+        with open_atomic(path, private=True, overwrite=False) as file:  # another process may be first
+            file.write(f"{_HEADER}\n{public}\n{secret}\n".encode())
 
 
 def read_private(path: Path, description: str, max_bytes: int) -> bytes:

@@ -7,15 +7,12 @@ is the chunks of the tensors. ``team.state.content`` converts between tensors an
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from math import prod
 from pathlib import Path
 from typing import Any
 
-from frogzmq.base.files import describe_os_error
-from frogzmq.base.platform import files
+from frogzmq.base.files import explain_os_errors, open_atomic
 from frogzmq.base.stored import StoredFormat, UnreadableFile
 from frogzmq.base.types import DTYPES
 from frogzmq.errors import ConfigError, IntegrityError, WireError
@@ -179,26 +176,16 @@ def write_safetensors(
     header = _safetensors_header(ordered, metadata or {})
     total_bytes = sum(map(tensor_bytes, ordered.values()))
     done_bytes = 0
-    temporary = path.with_name(f".frogzmq-{os.urandom(8).hex()}.partial")
-    try:
-        with open(files.open_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
-            file.write(header)
-            for name, entry in ordered.items():
-                for chunk in tensor_chunks(entry):
-                    data = read_chunk(chunk.digest)
-                    if data is None or len(data) != chunk.size:
-                        raise IntegrityError(f"Chunk {chunk.digest[:12]} of {name} is missing or damaged.")
-                    done_bytes += file.write(data)
-                    if progress is not None:
-                        progress(done_bytes, total_bytes)
-            file.flush()
-            os.fsync(file.fileno())
-        files.replace(temporary, path)
-    except OSError as error:
-        raise ConfigError(f"Cannot write {path}: {describe_os_error(error, path)}.") from None
-    finally:
-        with suppress(OSError):
-            files.remove(temporary)
+    with explain_os_errors(f"Cannot write {path}", path), open_atomic(path) as file:
+        file.write(header)
+        for name, entry in ordered.items():
+            for chunk in tensor_chunks(entry):
+                data = read_chunk(chunk.digest)
+                if data is None or len(data) != chunk.size:
+                    raise IntegrityError(f"Chunk {chunk.digest[:12]} of {name} is missing or damaged.")
+                done_bytes += file.write(data)
+                if progress is not None:
+                    progress(done_bytes, total_bytes)
 
 
 def safetensors_chunks(tensors: Mapping[str, TensorEntry]) -> list[ChunkRef]:
