@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from frogzmq.base.files import describe_os_error
+from frogzmq.base.files import explain_os_errors
 from frogzmq.base.platform import files
 from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError
@@ -25,11 +25,9 @@ _NAME = re.compile(r"([0-9a-f]{16})@([\w.%-]+%3A\d{1,5})\.peer")
 
 def prepare_directory(path: Path) -> None:
     """Create the directory if it is missing. Raise ``ConfigError`` unless only this user can write it."""
-    try:
+    with _explain_errors(path):
         files.make_private_dir(path)
         is_shared = not files.access_of(path).is_own or files.others_can_write(path)
-    except OSError as error:
-        raise _unusable(path, error) from None
     if is_shared:
         raise ConfigError(
             f"Other users can write to {path}, where machines leave their addresses. Set FROGZMQ_ENROLL_DIR "
@@ -37,11 +35,9 @@ def prepare_directory(path: Path) -> None:
         )
 
 
-def _unusable(path: Path, error: OSError) -> ConfigError:
-    return ConfigError(
-        f"Cannot leave this machine's address in {path}: {describe_os_error(error, path)}. Set "
-        "FROGZMQ_ENROLL_DIR to a writable directory that all machines share."
-    )
+def _explain_errors(path: Path) -> AbstractContextManager[None]:
+    remedy = "Set FROGZMQ_ENROLL_DIR to a writable directory that all machines share."
+    return explain_os_errors(f"Cannot leave this machine's address in {path}", path, remedy)
 
 
 class EnrollmentDirectory:
@@ -62,13 +58,11 @@ class EnrollmentDirectory:
             self.leave()
             self._own = own
         is_refresh_due = time.monotonic() >= self._refresh_at
-        try:
+        with _explain_errors(self._path):
             for path in self._own:
                 if is_refresh_due or not path.exists():
                     path.touch()
             matches = [_NAME.fullmatch(path.name) for path in self._path.iterdir()]
-        except OSError as error:
-            raise _unusable(self._path, error) from None
         others = [match for match in matches if match and self._path / match[0] not in self._own]
         if is_refresh_due:
             self._refresh_at = time.monotonic() + REFRESH_INTERVAL_S

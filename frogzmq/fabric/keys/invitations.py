@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.base.files import decode, write_atomic
+from frogzmq.base.files import decode, explain_os_errors, write_atomic
 from frogzmq.base.platform import files
 from frogzmq.base.platform.shell import quote
 from frogzmq.errors import ConfigError
@@ -95,7 +95,7 @@ def read_invitation(path: Path) -> Invitation:
     Raises:
         ConfigError: If the file is unreadable or invalid, or if other users can write it.
     """
-    try:
+    with explain_os_errors(f"Cannot read an invitation from {path}", path, CREATE_ADVICE):
         if files.others_can_write(path):
             raise ConfigError(
                 f"Other users can write the invitation in {path}. Replace it with "
@@ -103,8 +103,4 @@ def read_invitation(path: Path) -> Invitation:
             )
         with open(path, "rb") as file:
             text = decode(file.read(_MAX_FILE_BYTES), lenient=True)
-    except OSError as error:
-        raise ConfigError(
-            f"Cannot read an invitation from {path}: {error.strerror}. {CREATE_ADVICE}"
-        ) from None
     return parse_invitation(text, str(path))

@@ -80,9 +80,8 @@ def _try_lock(directory: Path) -> int | None:
             raise
         return None  # its previous user has just deleted it
     try:
-        with suppress(FileNotFoundError):
-            if files.lock(fd, 0) and os.path.samestat(os.fstat(fd), os.stat(directory / "lock")):
-                return fd
+        if files.lock(fd, 0) and files.leads_to(directory / "lock", fd):
+            return fd
     except OSError:
         os.close(fd)
         raise
