@@ -194,28 +194,21 @@ class Allocator:
         segment.leased += size
         self._owned.setdefault(owner, set()).add(extent)
 
-    def release(self, extent: Extent) -> bool:
-        """End a lease. Return False if the extent is pinned, in which case the last ``unpin`` frees it.
-
-        Raises ``ValueError`` if the extent is not leased.
-        """
+    def release(self, extent: Extent) -> None:
+        """End a lease, or raise ``ValueError`` if there is none. A pinned extent is freed when unpinned."""
         block = self._segments[extent.seg].blocks.get(extent.off) if self._has_segment(extent.seg) else None
         if block is None or block.owner is None or block.size != extent.size or block.free_on_unpin:
             raise ValueError(f"{extent} is not leased.")
         if block.pins:
             block.free_on_unpin = True
-            return False
-        self._free(extent.seg, block)
-        return True
+        else:
+            self._free(extent.seg, block)
 
-    def reclaim(self, owner: str) -> int:
-        """End all leases of ``owner`` and return the bytes freed. Pinned extents are freed when unpinned."""
-        freed = 0
+    def reclaim(self, owner: str) -> None:
+        """End all leases of ``owner``. Pinned extents are freed when unpinned."""
         for extent in sorted(self._owned.get(owner, ())):
-            block = self._segments[extent.seg].blocks[extent.off]
-            if not block.free_on_unpin and self.release(extent):
-                freed += extent.size
-        return freed
+            if not self._segments[extent.seg].blocks[extent.off].free_on_unpin:
+                self.release(extent)
 
     def pin(self, seg: int, off: int) -> Extent:
         """Keep the leased extent that contains ``off`` from being reused, even if its lease ends.

@@ -262,14 +262,10 @@ class Arena:
         self._allocator.release(extent)
         self._trim_excess()
 
-    def reclaim(self, owner: str) -> int:
-        """End all leases of ``owner`` and return the bytes freed.
-
-        An extent that ``pin`` protects is freed later, by ``unpin``.
-        """
-        freed = self._allocator.reclaim(owner)
+    def reclaim(self, owner: str) -> None:
+        """End all leases of ``owner``. An extent that ``pin`` protects is freed later, by ``unpin``."""
+        self._allocator.reclaim(owner)
         self._trim_excess()
-        return freed
 
     def pin(self, seg: int, off: int) -> Extent:
         """Keep the extent that contains ``off`` from being reused until ``unpin``, even if its lease ends.
@@ -338,9 +334,11 @@ class Arena:
             "fallback": self._warned,
         }
 
-    def trim(self, keep_bytes: int = 0) -> int:
-        """Deallocate idle bytes beyond ``keep_bytes``, least recently used first, and return how many."""
-        return self._deallocate(self._allocator.oldest_idle(keep_bytes))
+    def trim(self, keep_bytes: int = 0, segments: list[int] | None = None) -> None:
+        """Deallocate the idle bytes of all or some segments beyond ``keep_bytes``, oldest first."""
+        for extent in self._allocator.oldest_idle(keep_bytes, segments):
+            if shared_memory.deallocate(self._segments[extent.seg].fd, extent.off, extent.size):
+                self._allocator.mark_cold(extent)
 
     def close(self) -> None:
         """Unlink all segments and remove the directories. Existing views stay valid."""
@@ -359,7 +357,7 @@ class Arena:
         leased = sum(self._allocator.leased_in(seg) for seg in arena_dir.segments)
         if size <= min(arena_dir.limit - leased, self._allocator.limit - self._allocator.leased):
             idle = self._allocator.committed_in(arena_dir.segments) - leased
-            self._deallocate(self._allocator.oldest_idle(max(0, idle - size), arena_dir.segments))
+            self.trim(max(0, idle - size), arena_dir.segments)
             if self._allocator.limit - self._allocator.committed < size:
                 self.trim(max(0, self._allocator.idle - size))
             return self._try_lease(arena_dir, size)
@@ -419,14 +417,6 @@ class Arena:
     def _trim_excess(self) -> None:
         if self._allocator.idle > self._max_idle_bytes:
             self.trim(self._max_idle_bytes)
-
-    def _deallocate(self, extents: list[Extent]) -> int:
-        freed = 0
-        for extent in extents:
-            if shared_memory.deallocate(self._segments[extent.seg].fd, extent.off, extent.size):
-                self._allocator.mark_cold(extent)
-                freed += extent.size
-        return freed
 
     def _warn_fallback(self, arena_dir: ArenaDirectory, size: int) -> None:
         self._warned = True

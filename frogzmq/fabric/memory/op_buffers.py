@@ -95,7 +95,6 @@ class OpBuffers:
         "chunks",
         "closed",
         "early",
-        "early_bytes",
         "in_arena",
         "inline",
         "inputs",
@@ -118,7 +117,6 @@ class OpBuffers:
         self.in_arena: list[int] = []
         """The ranks whose contributions are in the arena."""
         self.early: dict[ChunkKey, Bytes] = {}
-        self.early_bytes = 0
         self.chunks: dict[tuple[int, int], Bytes] = {}
         """Maps (part, span) to the bytes received from another machine, or to a prefix produced here."""
         self.local_parts: dict[int, Bytes] = {}
@@ -364,7 +362,7 @@ class OpBuffers:
             for c in list(self.chunks.values())
             if result is None or not np.may_share_memory(c, result)
         )
-        return self.early_bytes + sum(received) + sum(p.nbytes for p in list(self.pieces.values()))
+        return sum(received) + sum(c.nbytes for c in (*self.early.values(), *self.pieces.values()))
 
 
 def _can_map_inputs(plan: Plan) -> bool:
@@ -457,7 +455,7 @@ class DataPlane:
         op.assign_buffers(local)
         if op.early:
             early, op.early = op.early, {}
-            self._forget_early(op, len(early))
+            self._forget_early(early)
             for (role, part, index), data in early.items():
                 try:
                     op.put_chunk(local, role, part, index, data)
@@ -501,7 +499,6 @@ class DataPlane:
                 del self._ops[gid, seq]
             return False
         op.early[key] = data
-        op.early_bytes += len(data)
         self._early_bytes += len(data)
         self._early_chunks += 1
         return True
@@ -535,7 +532,8 @@ class DataPlane:
                 lambda: op.active_calls == 0, CLOSE_TIMEOUT_S
             )
         assert is_idle, f"Operation {seq} is still being reduced."
-        self._forget_early(op, len(op.early))
+        if op.early:
+            self._forget_early(op.early)
         if op.local is not None:
             self._reserved -= op.local.retained_bytes
         extent = self._extents.pop((gid, seq), None)
@@ -632,11 +630,6 @@ class DataPlane:
         """Return a view of a chunk, which is valid until ``close``, or None. Any thread may call this."""
         op = self._ops.get((gid, seq))
         return None if op is None else op.chunk(role, part, index)
-
-    def has(self, gid: GroupId, seq: int, role: int, part: int, index: int) -> bool:
-        """Return whether ``payload`` can return the chunk."""
-        op = self._ops.get((gid, seq))
-        return op is not None and op.has(role, part, index)
 
     def result(self, gid: GroupId, seq: int, rank: int) -> ResultLocation:
         """Return where a local rank can read its result.
@@ -741,7 +734,6 @@ class DataPlane:
             if op.closed:
                 self._idle.notify_all()
 
-    def _forget_early(self, op: OpBuffers, count: int) -> None:
-        self._early_bytes -= op.early_bytes
-        self._early_chunks -= count
-        op.early_bytes = 0
+    def _forget_early(self, early: dict[ChunkKey, Bytes]) -> None:
+        self._early_bytes -= sum(map(len, early.values()))
+        self._early_chunks -= len(early)

@@ -44,7 +44,9 @@ def test_allocating_a_range_leaves_its_neighbors_intact(arena: Arena) -> None:
     for extent in (before, middle, after):
         arena.view(*extent)[:] = 7
     arena.release(middle)
-    assert arena.trim() == middle.size
+    assert arena.usage()["idle_bytes"] == middle.size
+    arena.trim()
+    assert arena.usage()["idle_bytes"] == 0
     assert arena.lease("rank", middle.size) == middle
     assert (arena.view(*before) == 7).all()
     assert (arena.view(*after) == 7).all()

@@ -96,7 +96,8 @@ def test_idle_space_is_reused_for_leases_of_other_sizes(small: ArenaSetup) -> No
                 for _ in range(8 * MIB // -(-size // PAGE_BYTES * PAGE_BYTES) or 1)
             ]
             assert len({(e.seg, e.off) for e in extents}) == len(extents)
-            assert small.arena.reclaim("a") == sum(e.size for e in extents)
+            assert small.arena.usage()["leased_bytes"] == sum(e.size for e in extents)
+            small.arena.reclaim("a")
     assert small.arena.usage()["leased_bytes"] == 0
 
 
@@ -105,7 +106,8 @@ def test_reclaim_frees_all_leases_of_an_owner_except_pinned_ones(small: ArenaSet
     small.arena.lease("rank", MIB)
     pinned = small.arena.pin(kept.seg, kept.off + 5)
     assert pinned == kept
-    assert small.arena.reclaim("rank") == MIB
+    small.arena.reclaim("rank")
+    assert small.arena.usage()["leased_bytes"] == MIB
     assert small.arena.lease("other", MIB) != kept
     assert small.arena.lease("other", MIB) != kept
     small.arena.unpin(kept)
@@ -130,7 +132,9 @@ def test_idle_bytes_over_the_limit_are_returned_to_the_os(
     again = [setup.arena.lease("a", MIB) for _ in range(2)]
     assert again == [extents[7], extents[6]], "the most recently used blocks are kept and leased first"
     setup.arena.reclaim("a")
-    assert setup.arena.trim() == 2 * MIB
+    assert setup.arena.usage()["idle_bytes"] == 2 * MIB
+    setup.arena.trim()
+    assert setup.arena.usage()["idle_bytes"] == 0
     assert path.stat().st_blocks * 512 < MIB
     setup.arena.close()
 

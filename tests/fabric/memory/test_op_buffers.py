@@ -74,7 +74,8 @@ def test_broadcast_is_not_copied_on_the_root_machine(arena: Arena) -> None:
         assert (result.seg, result.off) == location
         assert arena.usage()["leased_bytes"] == before
         assert plane.close(GID, 1) == [1]
-        assert arena.reclaim("rank1") == MIB
+        arena.reclaim("rank1")
+        assert arena.usage()["leased_bytes"] == before - MIB
 
 
 def test_multi_rank_part_is_reduced_in_place_and_available_span_by_span(arena: Arena) -> None:
@@ -83,9 +84,14 @@ def test_multi_rank_part_is_reduced_in_place_and_available_span_by_span(arena: A
     plane.open(GID, 1, LocalPlan(plan, 0))
     contribute(arena, plane, 1, 1, 2.0)
     seg, off = contribute(arena, plane, 1, 0, 1.0)
-    assert not plane.has(GID, 1, Role.PART, 0, 1)
+    assert plane.chunk(GID, 1, Role.PART, 0, 1) is None
     assert plane.reduce_part(GID, 1, 0, 1) is not None
-    assert [plane.has(GID, 1, Role.PART, 0, span) for span in range(4)] == [False, True, False, False]
+    assert [plane.chunk(GID, 1, Role.PART, 0, span) is not None for span in range(4)] == [
+        False,
+        True,
+        False,
+        False,
+    ]
     header = ChunkHeader(GID, 1, Role.PART, 0, 1, MIB // 4, Digest(b""), b"", 0)
     payload = plane.payload(header)
     assert arena.locate(payload) == (seg, off + MIB // 4)
@@ -147,7 +153,7 @@ def test_chunks_that_do_not_match_the_plan_are_rejected(arena: Arena) -> None:
             plane.put_chunk(GID, 1, role, part, index, data)
     assert plane.usage()["heap_bytes"] == 0
     plane.put_chunk(GID, 1, Role.PART, 0, 0, good)  # this machine's own part, sent by another machine
-    assert not plane.has(GID, 1, Role.PART, 0, 0)
+    assert plane.chunk(GID, 1, Role.PART, 0, 0) is None
     plane.close(GID, 1)
 
 
@@ -163,8 +169,8 @@ def test_early_chunks_are_buffered_up_to_a_limit_until_the_op_opens(arena: Arena
     assert plane.usage()["ops"] == 1
     plane.open(GID, 1, LocalPlan(plan, 0))
     assert plane.usage()["early_bytes"] == 0
-    assert plane.has(GID, 1, Role.PART, 1, 0)
-    assert not plane.has(GID, 1, Role.PART, 1, 1)
+    assert plane.chunk(GID, 1, Role.PART, 1, 0) is not None
+    assert plane.chunk(GID, 1, Role.PART, 1, 1) is None
     plane.put_input(GID, 1, 0, bytes(MIB))
     with pytest.raises(LookupError, match="Span 1 of part 1 is not available"):
         plane.reduce(GID, 1, 1, False)

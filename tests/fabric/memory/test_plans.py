@@ -101,13 +101,13 @@ class Machines:
 
     def send(self, source: int, destination: int, role: Role, part: int, index: int, digest: Digest) -> None:
         """Transfer one chunk, and verify its digest as a receiver would."""
-        assert self.planes[source].has(GID, self.seq, role, part, index)
+        assert self.planes[source].chunk(GID, self.seq, role, part, index) is not None
         payload = self.planes[source].payload(self.header(role, part, index, 0, digest))
         assert digest_chunk(payload) == digest
         received = memoryview(bytes(payload))
         for _ in range(2):  # A duplicate must have no effect.
             assert self.planes[destination].put_chunk(GID, self.seq, role, part, index, received)
-        assert self.planes[destination].has(GID, self.seq, role, part, index)
+        assert self.planes[destination].chunk(GID, self.seq, role, part, index) is not None
 
     def run(self, inputs: list[np.ndarray], late_host: int) -> None:
         """Execute the operation. ``late_host`` opens it only after the others have sent their parts."""
