@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from frogzmq.base.types import DType, ReduceOp, dtype_of, unsupported_reduce_reason
+from frogzmq.base.types import DTYPES, DType, ReduceOp, dtype_of, unsupported_reduce_reason
 from frogzmq.errors import WireError
 
 # Elementwise reduction steps on numpy arrays, made independent of the CPU and of an element's position.
@@ -44,10 +44,16 @@ LOGICAL_UFUNCS: dict[ReduceOp, np.ufunc] = {
 }
 
 
-def combine_for(reduce: ReduceOp) -> Combine:
-    """Return the function that combines two floating-point arrays for ``reduce``."""
+@cache
+def combine_for(dtype: DType, reduce: ReduceOp) -> Combine:
+    """Return the function that combines two arrays. Booleans are uint8, and complex numbers are pairs."""
+    if dtype.kind == "bool":  # Any nonzero byte is true. The result is 0 or 1.
+        logical = LOGICAL_UFUNCS[reduce]
+        return lambda a, b, dest: logical(a, b, out=dest.view(np.bool_))
+    if dtype.kind == "complex" and reduce == ReduceOp.PRODUCT:
+        return complex_multiply
     op = UFUNCS[reduce]
-    if reduce in (ReduceOp.MIN, ReduceOp.MAX):
+    if dtype.kind != "int" and reduce in (ReduceOp.MIN, ReduceOp.MAX):
         merge = np.bitwise_or if reduce == ReduceOp.MIN else np.bitwise_and
         return lambda a, b, dest: _signed_zero_min_max(op, merge, a, b, dest)
     return lambda a, b, dest: op(a, b, out=dest)
@@ -420,8 +426,7 @@ def reduce_narrow(
     target = out.view(np.float32 if to_prefix else storage_type)
     first = inputs[0].view(np.float32 if from_prefix else storage_type)
     others = [x.view(storage_type) for x in inputs[1:]]
-    is_complex_product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
-    combine = complex_multiply if is_complex_product else combine_for(reduce)
+    combine = combine_for(dtype, reduce)
     size = min(BLOCK_ELEMENTS, target.size)
     scratch = Scratch(size)
     acc = np.empty(size, np.float32)
@@ -451,6 +456,8 @@ Blocks are sized for the L3 cache rather than L2. Smaller blocks would need more
 releases and reacquires the GIL, which costs a busy peer more than the L2 cache would save.
 """
 MAX_DOT_CHECK_ELEMENTS = 1024  # Results with up to this many elements are checked for NaN with a dot product.
+_VIEWED_AS = {"bool": "uint8", "complex64": "float32", "complex128": "float64"}
+_NP_DTYPES = {name: np.dtype(_VIEWED_AS.get(name, d.numpy)) for name, d in DTYPES.items() if d.numpy}
 
 
 def reduce_into(
@@ -483,23 +490,8 @@ def reduce_into(
     with np.errstate(all="ignore"):
         if dtype.name in NARROW_DTYPES:
             reduce_narrow(out, inputs, dtype, reduce, divide_by)
-        elif dtype.kind == "int":
-            op = UFUNCS[reduce]
-            np_dtype = np.dtype(dtype.numpy)
-            _reduce_arrays(
-                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest), divide_by, nan_free=True
-            )
-        elif dtype.kind == "bool":  # Any nonzero byte is true. The result is 0 or 1.
-            op = LOGICAL_UFUNCS[reduce]
-            np_dtype = np.dtype(np.uint8)
-            _reduce_arrays(
-                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest.view(np.bool_)), 0, nan_free=True
-            )
         else:
-            real = np.dtype(np.float32 if dtype.name in ("float32", "complex64") else np.float64)
-            product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
-            combine = complex_multiply if product else combine_for(reduce)
-            _reduce_arrays(out, inputs, real, combine, divide_by, nan_free=False)
+            _reduce_arrays(out, inputs, dtype, reduce, divide_by)
 
 
 def _check_lengths(out: Bytes, inputs: Sequence[Bytes], dtype: DType) -> None:
@@ -523,15 +515,12 @@ def _check_supported(inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, di
 
 
 def _reduce_arrays(
-    out: Bytes,
-    inputs: Sequence[Bytes],
-    np_dtype: np.dtype[Any],
-    combine: Combine,
-    divide_by: int,
-    *,
-    nan_free: bool,
+    out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int
 ) -> None:
-    """Reduce arrays of ``np_dtype``, block by block. ``nan_free`` means that the dtype has no NaNs."""
+    """Reduce a dtype that needs no widening, block by block."""
+    np_dtype = _NP_DTYPES[dtype.name]
+    nan_free = np_dtype.kind != "f"
+    combine = combine_for(dtype, reduce)
     target = out.view(np_dtype)
     xs = [x.view(np_dtype) for x in inputs]
     step = target.size if nan_free and len(xs) == 2 and not divide_by else BLOCK_BYTES // np_dtype.itemsize
