@@ -5,7 +5,7 @@ A manifest is the ordered list of the digests of a tensor's chunks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from blake3 import blake3
@@ -40,12 +40,6 @@ def digest_chunk(buf: Buffer) -> Digest:
 
 def matches(buf: Buffer, digest: Digest) -> bool:
     return digest_chunk(buf) == digest
-
-
-def chunk_ranges(nbytes: int, chunk_bytes: int = CHUNK_BYTES) -> Iterator[tuple[int, int]]:
-    """Yield ``(start, stop)`` for each chunk. The last may be short, and zero bytes give one empty range."""
-    for start in range(0, max(nbytes, 1), chunk_bytes):
-        yield start, min(nbytes, start + chunk_bytes)
 
 
 def root_of(digests: Sequence[Digest]) -> Digest:
@@ -85,7 +79,8 @@ def _hash_node(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -
 
 def tensor_root(data: NDArray[np.uint8]) -> Digest:
     """Return the Merkle root of a tensor's bytes. With the fixed chunk size, all machines agree on it."""
-    return root_of([digest_chunk(data[start:stop]) for start, stop in chunk_ranges(len(data))])
+    starts = range(0, max(len(data), 1), CHUNK_BYTES)  # an empty tensor has one empty chunk
+    return root_of([digest_chunk(data[start : start + CHUNK_BYTES]) for start in starts])
 
 
 class TensorHasher:

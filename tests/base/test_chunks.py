@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 import numpy as np
 import pytest
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.base.digests import CHUNK_BYTES, chunk_ranges, digest_chunk, matches
+from frogzmq.base.digests import CHUNK_BYTES, digest_chunk, matches, root_of, tensor_root
 from frogzmq.base.types import Digest
 
 GOLDEN = {
@@ -49,15 +47,8 @@ def test_wrong_length_is_detected():
     assert not matches(bytes(64), Digest(digest[:16]))
 
 
-@given(st.integers(0, 5000), st.integers(1, 700))
-def test_chunk_ranges_cover_every_byte_once(nbytes, chunk):
-    ranges = list(chunk_ranges(nbytes, chunk))
-    assert ranges[0][0] == 0
-    assert ranges[-1][1] == nbytes
-    assert all(a[1] == b[0] for a, b in pairwise(ranges))
-    assert all(stop - start <= chunk for start, stop in ranges)
-    assert all(stop > start for start, stop in ranges) or nbytes == 0
-
-
-def test_chunk_ranges_use_the_default_chunk_size():
-    assert list(chunk_ranges(CHUNK_BYTES + 1)) == [(0, CHUNK_BYTES), (CHUNK_BYTES, CHUNK_BYTES + 1)]
+@pytest.mark.parametrize("sizes", [[0], [1], [CHUNK_BYTES], [CHUNK_BYTES, 1], [CHUNK_BYTES, CHUNK_BYTES]])
+def test_a_tensor_is_cut_into_chunks_of_a_fixed_size(sizes):
+    chunks = [bytes([number]) * size for number, size in enumerate(sizes)]
+    data = np.frombuffer(b"".join(chunks), np.uint8)
+    assert tensor_root(data) == root_of([digest_chunk(chunk) for chunk in chunks])
