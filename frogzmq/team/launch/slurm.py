@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from frogzmq.base.files import describe_os_error, write_atomic
+from frogzmq.base.files import write_atomic
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment, xdg_dir
@@ -34,22 +34,11 @@ def enrollment_of_job(task: SlurmTask, name: TeamName) -> Enroll:
     prepare_directory(directory)
     path = directory / "invitation"
     if not path.exists():
-        _create_invitation(path)
+        text = make_invitation(time.time() + INVITATION_LIFETIME_S).encode()
+        # Another task may be first.
+        write_atomic(path, text, "invitation of the Slurm job", private=True, overwrite=False)
         _remove_unused(directory.parent)
     return Enroll(invitation_file=os.fspath(path), directory=os.fspath(directory))
-
-
-def _create_invitation(path: Path) -> None:
-    draft = path.with_name(f"draft-{os.urandom(4).hex()}")
-    invitation = make_invitation(time.time() + INVITATION_LIFETIME_S)
-    write_atomic(draft, invitation.encode(), "invitation of the Slurm job", private=True)
-    try:
-        with suppress(FileExistsError):  # another task was first
-            files.rename_unless_exists(draft, path)
-    except OSError as error:
-        raise ConfigError(f"Cannot create {path}: {describe_os_error(error, path)}.") from None
-    finally:
-        files.remove(draft)
 
 
 def _remove_unused(parent: Path) -> None:
