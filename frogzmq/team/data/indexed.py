@@ -21,9 +21,8 @@ from frogzmq.team.data.inspection import (
     probe_indices,
 )
 from frogzmq.team.data.loaders import BatchLoader
-from frogzmq.team.data.orders import Indices, SampleOrder
+from frogzmq.team.data.orders import SampleOrder
 from frogzmq.team.data.sandbox import InspectorProcess, Result, StartupError
-from frogzmq.team.schedule import Spans
 
 logger = logging.getLogger(__name__)
 
@@ -60,15 +59,6 @@ class IndexedSource(Source):
         ends = self._order.batch_ends(position.epoch)
         return self.length if ends is None else int(ends[-1])
 
-    def batch_ends(self, epoch: int) -> Indices | None:
-        return self._order.batch_ends(epoch)
-
-    def indices(self, epoch: int, spans: Spans) -> list[int]:
-        return self._order.indices(epoch, spans)
-
-    def order_digest(self, epoch: int) -> int:
-        return self._order.digest(epoch)
-
     def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
         self._inspector.set_epoch(request.epoch)
         return self._loader.load(request, upcoming)
@@ -89,9 +79,6 @@ class IndexedSource(Source):
             return True  # the sample is not at fault, and the DataLoader's workers will report the cause
         except (ChildProcessError, TimeoutError):
             return False
-
-    def stream_digest(self, end: int) -> None:
-        return None
 
     def probe(self) -> SampleProbe:
         # A load in this process cannot be interrupted, so a hang can only be reported.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -99,20 +99,16 @@ class SampleInspector:
 
     def is_loadable(self, epoch: int, *indices: int) -> bool:
         """Return whether the samples can be loaded, and collated into one batch."""
-        with self._inspecting(epoch, indices[0]):
-            try:
-                self._collate(self._fetch(*indices))
-            except Exception:
-                return False
-        return True
+        with self._inspecting(epoch, indices[0]), suppress(Exception):
+            self._collate(self._fetch(*indices))
+            return True
+        return False
 
     def fingerprint(self, index: int) -> list[float] | Verdict:
         """Return the fingerprint of the sample as it is in epoch 0."""
-        with self._inspecting(0, index):
-            try:
-                return self._stable_fingerprint(index)
-            except Exception:
-                return Verdict.UNUSABLE
+        with self._inspecting(0, index), suppress(Exception):
+            return self._stable_fingerprint(index)
+        return Verdict.UNUSABLE
 
     def _stable_fingerprint(self, index: int) -> list[float] | Verdict:
         states = GeneratorStates.capture()
@@ -131,11 +127,9 @@ class SampleInspector:
 
     def load_fields(self, index: int) -> FieldLoads | Verdict:
         """Fingerprint the fields of a random sample in epoch 0, with seeds that are equal on all members."""
-        with self._inspecting(0, index):
-            try:
-                return FieldLoads(*(self._fields_with_seed(index, seed) for seed in (0, 1, 0)))
-            except Exception:
-                return Verdict.UNUSABLE
+        with self._inspecting(0, index), suppress(Exception):
+            return FieldLoads(*(self._fields_with_seed(index, seed) for seed in (0, 1, 0)))
+        return Verdict.UNUSABLE
 
     def _fields_with_seed(self, index: int, seed: int) -> dict[str, list[float]]:
         seed_generators(derive_seed("fields", index, seed))

@@ -8,10 +8,11 @@ from itertools import islice
 from typing import Any
 
 from frogzmq.fabric.wire.team import Position
-from frogzmq.team.data.base import BatchRequest, SampleProbe, Source
+from frogzmq.team.data.base import BatchRequest, Source
 from frogzmq.team.data.labels import encode_labels
+from frogzmq.team.data.orders import SampleOrder
 from frogzmq.team.data.seeding import GeneratorStates, derive_seed, isolated_generators
-from frogzmq.team.schedule import Spans, positions
+from frogzmq.team.schedule import positions
 
 # Digests cover the first samples of an epoch, and then one in each interval. Checkpoints store them.
 _DIGESTED_FIRST_SAMPLES = 256
@@ -25,6 +26,7 @@ class StreamSource(Source):
     own states of the global generators, because the training loop seeds those differently on each member.
     """
 
+    _order = SampleOrder(0)  # a sample's index is its position
     length = 0
     description = "a stream"
     has_workers = False
@@ -99,29 +101,8 @@ class StreamSource(Source):
     def stream_digest(self, end: int) -> int | None:
         return self._digest if end == self._samples_read else self._digests.get(end)
 
-    def indices(self, epoch: int, spans: Spans) -> list[int]:
-        return positions(spans)
-
-    def batch_ends(self, epoch: int) -> None:
-        return None
-
-    def order_digest(self, epoch: int) -> int:
-        return 0
-
     def load(self, request: BatchRequest, upcoming: Iterator[BatchRequest]) -> Any:
         return self._collate([self._buffer[position] for position in positions(request.spans)])
-
-    def in_flight(self) -> list[BatchRequest]:
-        return []
-
-    def worker_died(self) -> bool:
-        return False
-
-    def is_loadable(self, epoch: int, *positions: int) -> bool:
-        return True
-
-    def probe(self) -> SampleProbe:
-        return SampleProbe({}, {})  # reading from a stream can change what it yields later
 
     def close(self) -> None:
         self._stream = iter(())
