@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -32,20 +33,14 @@ def _check_caller(module: str) -> None:
         )
 
 
+@dataclass(eq=False, repr=False)
 class Batches(Generator[Any, None, None]):
     """A member's batches for the whole run. Its length is the run's number of steps without failures."""
 
-    def __init__(
-        self,
-        batches: Generator[Any, None, None],
-        steps: int,
-        was_interrupted: Callable[[], bool],
-        completed_steps: Callable[[], int],
-    ) -> None:
-        self._batches = batches
-        self._steps = steps
-        self._was_interrupted = was_interrupted
-        self._completed_steps = completed_steps
+    _batches: Generator[Any, None, None]
+    _steps: int
+    _was_interrupted: Callable[[], bool]
+    _completed_steps: Callable[[], int]
 
     def __len__(self) -> int:
         if not 0 < self._steps <= sys.maxsize:

@@ -248,8 +248,8 @@ class TrainingLoop(ABC):
         self._iterator = weakref.ref(iterator)
         return iterator
 
-    def _close_at_exit(self) -> None:
-        """Leave a loop that a variable has kept alive, while the connections and the modules still work."""
+    def close_iterator(self) -> None:
+        """Leave a loop that a variable has kept alive."""
         if (iterator := self._iterator()) is not None:
             iterator.close()
 
@@ -272,7 +272,7 @@ class TrainingLoop(ABC):
             self.is_running = True
             signals.install()
             if threading.current_thread() is threading.main_thread():
-                atexit.register(self._close_at_exit)
+                atexit.register(self.close_iterator)  # while the connections and the modules still work
             out_of_memory.set_remedy(out_of_memory.remedy_for(self.plan.division))
             member.log(f"This member trains on {describe_devices(self._model.parameters())}.", routine=True)
             # A backward pass in a device thread could not be interrupted while it waits for other members.
@@ -298,7 +298,7 @@ class TrainingLoop(ABC):
             reason = describe_crash(error)
             raise
         finally:
-            atexit.unregister(self._close_at_exit)
+            atexit.unregister(self.close_iterator)
             self.is_running = False
             self._batch = None
             self._loss_scaling.close()
@@ -308,6 +308,7 @@ class TrainingLoop(ABC):
     def _close(self, signals: SignalGuard, clean: bool, reason: str) -> None:
         try:
             self._loader.report_worker_crash()
+            self._cleanup.close()
             self._leave(clean, reason)
         finally:
             self.source.close()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Literal, Protocol, runtime_checkable
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 
@@ -225,7 +225,6 @@ class Team:
         if machine_range is not None:
             self._settings["nnodes"] = "{}:{}".format(*machine_range)
         self._loop: TrainingLoop | None = None
-        self._iterators: WeakSet[Batches] = WeakSet()
         self._skipped = (0, 0, 0)  # the arguments of ``_skip_to``
         self._evaluated_step: int | None = None  # of the latest call of ``evaluate``
         self._attach_best_weights()
@@ -372,7 +371,6 @@ class Team:
         )
         self._loop = self._create_loop(plan)
         iterator = self._loop.iterator()
-        self._iterators.add(iterator)
         _iterators[iterator] = owner
         return iterator
 
@@ -571,8 +569,8 @@ class Team:
         A `break` out of the loop does this automatically, unless something still references the iterator, as
         a progress bar does. No final checkpoint is written.
         """
-        for iterator in self._iterators:
-            iterator.close()
+        if self._loop is not None:
+            self._loop.close_iterator()
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

@@ -7,6 +7,7 @@ import math
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,8 +24,10 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.quantize import BLOCK, decode, encode
 from frogzmq.algorithms.report import Report
 from frogzmq.errors import FrogError, RankLost
+from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
 from frogzmq.fabric.wire.team import Position
-from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
+from frogzmq.team.diloco.exchange import DiLoCoExchange
+from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.schedule import name_of
 
 pytestmark = pytest.mark.torch
@@ -48,32 +51,34 @@ class Member:
     def __init__(self, checkpoint: tuple[dict[str, Any], Position] | None = None) -> None:
         self.model = _model()
         self.state = OuterState(self.model, SETTINGS)
-        self.position = Position()
+        self.resets: list[list[int]] = []
+        self.exchange = DiLoCoExchange(
+            self.state, Report(), timeout_s=30, batches=BATCHES, on_reset=self.resets.append
+        )
         if checkpoint is not None:
             self.state.load(checkpoint[0], "the checkpoint")
-            self.position = checkpoint[1]
-        self.events: list[Any] = []
-        recovery = Recovery(self.events.append, lambda: self.events.append("reset optimizer"))
-        self.exchange = DiLoCoExchange(self.state, Report(), timeout_s=30, batches=BATCHES, recovery=recovery)
+            self.exchange.position = checkpoint[1]
         self.trained: list[int] = []
 
-    def _run_exchange(self, group: Any, ids: list[str], first: bool) -> Any:
-        return self.exchange.run(
-            group, name_of(), ids, ids, self.position, first_in_view=first, keep_waiting=lambda: True
-        )
+    @property
+    def position(self) -> Position:
+        return self.exchange.position
+
+    def _run_exchange(self, group: Any, view: View, first: bool) -> Any:
+        return self.exchange.run(group, view, self.position, first_in_view=first, keep_waiting=lambda: True)
 
     def _run_exchanges(self, group: Any) -> None:
-        ids = [str(rank) for rank in range(group.size)]
+        beats = [Heartbeat(id=f"{rank:016x}", pid=rank) for rank in range(group.size)]
+        view = View(name_of(), [MemberInfo(SimpleNamespace(name="a"), beat) for beat in beats], group.rank)
         first = True
         try:
             while not self.exchange.is_over(self.position):
                 try:
-                    outcome = self._run_exchange(group, ids, first)
+                    outcome = self._run_exchange(group, view, first)
                 except RankLost:
                     first = True
                     continue
-                self.exchange.apply(outcome, ids[group.rank], lambda: None)
-                self.position = outcome.position
+                self.exchange.apply(outcome, beats[group.rank].id)
                 first = False
         except Exception as error:
             self.exchange.streaming.end(error)
@@ -195,25 +200,24 @@ def test_a_failed_exchange_leaves_no_trace_in_the_error_feedback() -> None:
 def corrupt_once(rank: int, size: int, name: str) -> tuple[Any, ...]:
     member = Member()
     member.train(lambda count: (rank, count) == (1, 3) and getattr(member.model, name).data.fill_(math.nan))
-    return member.trained, member.events, {key: t.tolist() for key, t in member.model.state_dict().items()}
+    return member.trained, member.resets, {key: t.tolist() for key, t in member.model.state_dict().items()}
 
 
 @pytest.mark.integration
 def test_non_finite_parameters_are_left_out_and_their_batches_are_named(pool: Pool) -> None:
-    (_, no_events, healthy), (trained, events, recovered) = pool.run(corrupt_once, [0, 1], "weight")
+    (_, no_resets, healthy), (trained, resets, recovered) = pool.run(corrupt_once, [0, 1], "weight")
     assert healthy == recovered
     assert torch.tensor(healthy["weight"]).isfinite().all()
-    assert no_events == []
-    reset, suspects = events
-    assert reset == "reset optimizer"
+    assert no_resets == []
+    (suspects,) = resets
     assert trained[2] in suspects
     assert set(suspects) <= set(trained)
 
 
 @pytest.mark.integration
 def test_non_finite_buffers_are_not_shared_unless_they_are_so_on_purpose(pool: Pool) -> None:
-    for _, events, state in pool.run(corrupt_once, [0, 1], "statistic"):
-        assert (events, state["statistic"], state["mask"]) == ([], [0.0], [-math.inf])
+    for _, resets, state in pool.run(corrupt_once, [0, 1], "statistic"):
+        assert (resets, state["statistic"], state["mask"]) == ([], [0.0], [-math.inf])
 
 
 def corrupt_always(rank: int, size: int) -> int:
@@ -226,7 +230,7 @@ def corrupt_always(rank: int, size: int) -> int:
     with pytest.raises(FrogError, match="contain NaN or infinity"):
         member.train(corrupt)
     assert member.state.read()["model"]["weight"].isfinite().all()
-    return member.events.count("reset optimizer")
+    return len(member.resets)
 
 
 @pytest.mark.integration

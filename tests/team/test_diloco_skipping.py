@@ -131,3 +131,16 @@ def test_a_run_in_which_every_batch_is_skipped_ends_without_an_update():
     team = make_team(learner)
     assert sum(1 for _ in team.batches(ROWS, BATCH, 3)) == team.step == 3 * STEPS_PER_EPOCH
     assert learner.state() == pytest.approx(Learner().state(), abs=1e-6)
+
+
+@pytest.mark.usefixtures("in_process")
+def test_a_reset_after_non_finite_parameters_also_clears_the_inner_optimizer(caplog):
+    learner = Learner()
+    team = make_team(learner)
+    for batch in team.batches(ROWS, BATCH, steps=1):
+        team.backward(learner.loss(batch) * torch.nan)
+        learner.update()
+    momentum = [value for state in learner.optimizer.state.values() for value in state.values()]
+    assert learner.state() == Learner().state()
+    assert all(value.isfinite().all() for value in momentum)
+    assert "its model was reset to the team's" in caplog.text

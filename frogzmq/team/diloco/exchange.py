@@ -16,8 +16,8 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 
@@ -39,28 +39,14 @@ from frogzmq.fabric.wire.team import (
 from frogzmq.team import schedule
 from frogzmq.team.diloco import rules
 from frogzmq.team.diloco.leases import BatchLeases
+from frogzmq.team.protocol.events import View
 from frogzmq.team.state.content import Content
 
 NOTICE_TAG = 2
 POLL_INTERVAL_S = 0.1
 KEEPALIVE_S = 10.0  # A member requests reports after this long without any, so that no group times out.
 LEASE_MARGIN_S = 30.0  # A lease outlasts the next exchanges by this long, in case a member stops responding.
-BATCH_HISTORY = 4096  # the largest number of batches that are passed to `Recovery.on_non_finite`
-
-
-class Recovery(NamedTuple):
-    """Callbacks for a member whose parameters became non-finite and were reset to the anchor.
-
-    The training thread calls them between two inner steps, with ``OuterState.lock`` held.
-
-    Attributes:
-        on_non_finite: Receives the batches trained on since the last contribution or reset, oldest first.
-            They are not trained on again.
-        reset_optimizer: Clears the non-finite state of the inner optimizer.
-    """
-
-    on_non_finite: Callable[[list[int]], None]
-    reset_optimizer: Callable[[], None]
+BATCH_HISTORY = 4096  # the largest number of batches that are passed to `on_reset`
 
 
 class DiLoCoExchange:
@@ -74,10 +60,13 @@ class DiLoCoExchange:
         batches: The number of batches in the training run, or None if each rank of a process group has its
             own training loop.
         rank: This member's rank in that process group, which determines the order of summation.
-        recovery: If given, non-finite parameters are left out instead of causing an error.
+        on_reset: If given, non-finite parameters are reset to the anchor instead of causing an error. The
+            training thread then calls it between two inner steps, with ``OuterState.lock`` held. It gets the
+            batches since the last contribution or reset, oldest first. They are not trained on again.
 
     Attributes:
         streaming: The algorithm.
+        position: The position that matches the leases. The member's own runs slightly ahead.
         shares: Each member's inner steps in the last exchange of a fragment, keyed by display name.
         duration_s: How long that exchange's transfers took.
     """
@@ -91,14 +80,13 @@ class DiLoCoExchange:
         speed: SpeedSource = measured_speed,
         batches: int | None = None,
         rank: int | None = None,
-        recovery: Recovery | None = None,
+        on_reset: Callable[[list[int]], None] | None = None,
     ) -> None:
         self._state = state
         self._report = report
         self._uses_leases = batches is not None
         self._leases = BatchLeases(batches or 0)
         self._rank = rank
-        self._recovery = recovery
         self._recent_batches: deque[int] = deque(maxlen=BATCH_HISTORY)
         self._speeds: list[float] = []  # of all members, as of the last reports
         self.streaming = StreamingDiLoCo(
@@ -106,8 +94,9 @@ class DiLoCoExchange:
             lockstep=batches is None and state.settings.quorum is None,
             timeout_s=timeout_s,
             speed=speed,
-            on_reset=self._on_reset if recovery else None,
+            on_reset=(lambda steps: on_reset(self._latest_batches(steps))) if on_reset else None,
         )
+        self.position = Position()
         self.shares: dict[str, int] = {}
         self.duration_s = 0.0
 
@@ -130,10 +119,10 @@ class DiLoCoExchange:
         merged_all = self._state.final_exchanges >= len(self._state.fragments)
         return merged_all and (stopping or self._leases.stopping or not self._leases.remaining(position.pool))
 
-    def finished_batches(self, get_position: Callable[[], Position]) -> int:
+    def finished_batches(self) -> int:
         """Return how many batches all members have trained on, as far as this member knows."""
         with self._state.lock:
-            return self._leases.count_finished(get_position().pool)
+            return self._leases.count_finished(self.position.pool)
 
     # ------------------------------------------------------------------------- training thread
     def next_batch(self) -> int | None:
@@ -168,18 +157,14 @@ class DiLoCoExchange:
         # The run's last batch must not be reported before all fragments have a snapshot that includes it.
         return self._uses_leases and not self._leases.queued
 
-    def _on_reset(self, suspect_steps: int) -> None:
-        assert self._recovery is not None
-        self._recovery.reset_optimizer()
-        self._recovery.on_non_finite(list(self._recent_batches)[-suspect_steps:] if suspect_steps else [])
+    def _latest_batches(self, count: int) -> list[int]:
+        return list(self._recent_batches)[-count:] if count else []
 
     # ------------------------------------------------------------------------- exchange thread
     def run(
         self,
         group: GroupHandle,
-        view_id: str,
-        member_ids: Sequence[str],
-        member_names: Sequence[str],
+        view: View,
         position: Position,
         *,
         first_in_view: bool,
@@ -189,9 +174,7 @@ class DiLoCoExchange:
 
         Args:
             group: The view's group.
-            view_id: The view's ID.
-            member_ids: The members' IDs, by group rank.
-            member_names: The members' display names, by group rank.
+            view: The members that take part.
             position: The position of the current state.
             first_in_view: Whether the view has not completed an exchange yet. It then starts immediately.
             keep_waiting: Polled until all members are ready. It returns False to abandon the exchange.
@@ -209,19 +192,12 @@ class DiLoCoExchange:
         if notices is None:
             return None
         reports = _all_gather_reports(group, self._own_report(notices, position))
-        outcome = self._compute_outcome(group, view_id, member_ids, position, reports)
-        self._record(reports, member_names, exchanged=outcome.value["rows"] is not None)
+        outcome = self._compute_outcome(group, view, position, reports)
+        self._record(reports, view, exchanged=outcome.value["rows"] is not None)
         return outcome
 
-    def apply(self, outcome: Content, member_id: str, on_applied: Callable[[], None]) -> None:
-        """Apply an outcome, which comes from ``run`` or is being replayed, to the state.
-
-        Args:
-            outcome: The outcome of the exchange that follows the current state.
-            member_id: This member's ID.
-            on_applied: Called last, with the lock held. It must publish ``outcome.position``, so that the
-                training thread sees the position and the leases change together.
-        """
+    def apply(self, outcome: Content, member_id: str) -> None:
+        """Apply the outcome that follows the current state. It comes from ``run``, or is being replayed."""
         value = outcome.value
         rows = value["rows"]
         own_steps = value["steps"].get(member_id, 0)
@@ -232,7 +208,7 @@ class DiLoCoExchange:
                 value["buffers"], exchanged=rows is not None, own_steps=own_steps, final=value["last"]
             )
             self._leases.renew(value["leases"].get(member_id, []), outcome.position.pool)
-            on_applied()
+            self.position = outcome.position  # the training thread must see it change with the leases
 
     def _quorum(self, size: int) -> int:
         return size if self.streaming.lockstep else min(self._state.settings.quorum or 1, size)
@@ -325,15 +301,11 @@ class DiLoCoExchange:
         return math.ceil(min(enough, share * schedule.count(self._leases.remaining(position.pool))))
 
     def _compute_outcome(
-        self,
-        group: GroupHandle,
-        view_id: str,
-        member_ids: Sequence[str],
-        position: Position,
-        reports: list[OuterReport],
+        self, group: GroupHandle, view: View, position: Position, reports: list[OuterReport]
     ) -> Content:
+        member_ids = [member.beat.id for member in view.members]
         next_position = schedule.advance(
-            position, view_id, [report.done for report in reports], UNBOUNDED_END
+            position, view.id, [report.done for report in reports], UNBOUNDED_END
         )
         remaining = self._leases.remaining(next_position.pool)
         readiness = [report.readiness for report in reports]
@@ -372,9 +344,9 @@ class DiLoCoExchange:
         self.duration_s = time.perf_counter() - started
         return {"rows": rows, "buffers": buffers}
 
-    def _record(self, reports: list[OuterReport], names: Sequence[str], *, exchanged: bool) -> None:
+    def _record(self, reports: list[OuterReport], view: View, *, exchanged: bool) -> None:
         """Update the statistics after a successful exchange."""
-        named = list(zip(names, reports, strict=True))
+        named = list(zip(map(str, view.members), reports, strict=True))
         self._speeds = [report.speed for report in reports]
         late = [name for name, report in named if report.readiness == Readiness.TRAINING]
         self.streaming.waiting_for = ", ".join(late) or "the other members"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import torch
@@ -24,7 +23,7 @@ from frogzmq.team import schedule
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.data.feed import LocalBatch
 from frogzmq.team.data.screening import Batch
-from frogzmq.team.diloco.exchange import DiLoCoExchange, Recovery
+from frogzmq.team.diloco.exchange import DiLoCoExchange
 from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.loop import LoopPlan, TrainingLoop, format_indices
 from frogzmq.team.member import TeamMember
@@ -56,14 +55,13 @@ class DiLoCoLoop(TrainingLoop):
         self._state = OuterState(self._model, settings)
         if isinstance(previous, DiLoCoLoop) and plan.interrupted is not None and plan.interrupted.step:
             self._state.load(previous._state.read(), "the interrupted loop")
-        reset_optimizer = partial(clear_non_finite_state, plan.state.parts["optimizer"])
         self._exchange = DiLoCoExchange(
             self._state,
             report,
             timeout_s=plan.options.timeout_s + plan.context.timeouts.withdrawal_margin_s,
             speed=plan.context.speed,
             batches=plan.total_steps,
-            recovery=Recovery(self._log_non_finite, reset_optimizer),
+            on_reset=self._on_reset,
         )
         self._assigned: Spans = []  # the current batch, including samples that cannot be loaded
         self._trained: Spans = []  # the part of it that the script has trained on so far
@@ -76,7 +74,7 @@ class DiLoCoLoop(TrainingLoop):
         if self.is_finished:  # batches that came too late for the last exchange do not count
             total = self.plan.total_steps
             return total - schedule.count(schedule.intersection(self.position.pool, [(0, total)]))
-        return self._exchange.finished_batches(lambda: self._background.position) if self.has_joined else 0
+        return self._exchange.finished_batches() if self.has_joined else 0
 
     @property
     def epoch(self) -> int:
@@ -99,7 +97,6 @@ class DiLoCoLoop(TrainingLoop):
         return self._background.member
 
     def _leave(self, clean: bool, reason: str) -> None:
-        self._cleanup.close()
         if self._skipped_samples:
             self.member.log(f"Samples that this member skipped, summed over epochs: {self._skipped_samples}.")
         self._background.close(clean, reason)
@@ -223,7 +220,9 @@ class DiLoCoLoop(TrainingLoop):
             self._metrics_due_at = now + self.plan.context.timeouts.heartbeat_interval_s
             monitor(step, self.metrics)
 
-    def _log_non_finite(self, numbers: list[int]) -> None:
+    def _on_reset(self, numbers: list[int]) -> None:
+        """Recover from parameters that became non-finite in the batches with these numbers."""
+        clear_non_finite_state(self.plan.state.parts["optimizer"])
         indices = [index for number in numbers for index in self.source.indices(*self._positions(number))]
         self.member.log(
             f"The parameters of this member, {self.member}, contained NaN or infinity. Its "

@@ -55,9 +55,6 @@ class DiLoCoMember:
     """Connects a ``DiLoCoExchange`` to a ``TeamMember``. Creating it joins the team.
 
     ``base`` is the frozen base of a ``Team``. Without it, all frozen parameters are shared.
-
-    Attributes:
-        position: The position that matches the exchange's leases. The member's own runs slightly ahead.
     """
 
     def __init__(
@@ -76,7 +73,7 @@ class DiLoCoMember:
         self.member = TeamMember(
             context, state, plan, options, self._is_complete, BackgroundStepping(), handoff
         )
-        self.position = self.member.position
+        exchange.position = self.member.position
         self._last_view: View | None = None  # the view of the last exchange that this member completed
         self._thread = threading.Thread(target=self._run, name="frogzmq-diloco", daemon=True)
         handoff.background = self._thread
@@ -106,25 +103,20 @@ class DiLoCoMember:
         failure = None
         try:
             while member.next_step() is not None:
-                self.position = member.position
+                self.exchange.position = member.position
                 result = member.result(events.ResultRequested([]), self._run_exchange)
                 if result is not None:
                     self._apply(result)
-            self.position = member.position
+            self.exchange.position = member.position
         except BaseException as error:  # The training thread raises it, but perhaps only much later.
             failure = error
             member.withdraw(False, describe_crash(error))
         self.exchange.streaming.end(failure)
 
     def _run_exchange(self, view: View, group: GroupHandle) -> Content | None:
+        is_first = view is not self._last_view
         result = self.exchange.run(
-            group,
-            view.id,
-            [member.beat.id for member in view.members],
-            [str(member) for member in view.members],
-            self.member.position,
-            first_in_view=view is not self._last_view,
-            keep_waiting=self._keep_waiting,
+            group, view, self.member.position, first_in_view=is_first, keep_waiting=self._keep_waiting
         )
         self._last_view = view
         self.member.exchange_s = self.exchange.duration_s
@@ -135,10 +127,8 @@ class DiLoCoMember:
         return self.member.view_holds()
 
     def _apply(self, result: Content) -> None:
-        def publish_position() -> None:
-            self.position = result.position
 
         member_id = self.member.id
-        self.exchange.apply(result, member_id, publish_position)
+        self.exchange.apply(result, member_id)
         share = None if result.value["rows"] is None else result.value["steps"].get(member_id, 0)
         self.member.notify(events.StatusChanged(speed=self.exchange.streaming.speed, share=share))

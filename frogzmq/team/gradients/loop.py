@@ -131,7 +131,6 @@ class GradientLoop(TrainingLoop):
         return hooks
 
     def _leave(self, clean: bool, reason: str) -> None:
-        self._cleanup.close()
         self._placeholder_weights.close()
         if self.member.is_stable:  # the loop ended in a step that has no result
             self._replica.undo_step()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -72,7 +73,7 @@ class Replica:
         self._devices = {weight.device for weight in self.parameters.values() if not weight.is_cpu}
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
-        self._nan_guards: list[Any] = []
+        self._nan_guards = ExitStack()
         self.refresh()
         self.start_step()
 
@@ -188,7 +189,7 @@ class Replica:
     def close(self) -> None:
         if self._leftover_hook is not None:
             self._leftover_hook.remove()
-        self._remove_nan_guards()
+        self._nan_guards.close()
         self.bucket_memory = BucketMemory()  # the script may keep its Team long after the loop
 
     def synchronize(self) -> None:
@@ -199,7 +200,7 @@ class Replica:
     def apply(self, gradients: Mapping[str, Tensor] | None, scale: float, buffers: dict[str, Tensor]) -> None:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
         self._has_result = True
-        self._remove_nan_guards()
+        self._nan_guards.close()
         if isinstance(gradients, BucketedGradients):
             gradients = gradients.borrowed  # the caller's result keeps them valid
         used = set(self.trainable if gradients is None else gradients)
@@ -216,24 +217,16 @@ class Replica:
             scale_gradients(self._model, scale)
         else:
             copy_all(zip(targets, sources, strict=True), scale)
-        self.set_buffers(buffers)
-
-    def set_buffers(self, values: dict[str, Tensor]) -> None:
-        copy_all((buffer, values[name]) for name, buffer in self.buffers().items())
+        copy_all((buffer, buffers[name]) for name, buffer in self.buffers().items())
 
     def fill_gradients_with_nan(self) -> None:
         """Make a scaler skip this step. If an optimizer runs anyway, it finds no gradients."""
         for name in self.trainable:
             self.parameters[name].grad = torch.full_like(self.parameters[name], torch.nan)
-        self._nan_guards += [
-            part.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad())
-            for part in self._state.parts.values()
-            if isinstance(part, torch.optim.Optimizer)
-        ]
-
-    def _remove_nan_guards(self) -> None:
-        while self._nan_guards:
-            self._nan_guards.pop().remove()
+        for part in self._state.parts.values():
+            if isinstance(part, torch.optim.Optimizer):
+                hook = part.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad())
+                self._nan_guards.callback(hook.remove)
 
     def probe(self) -> Probe:
         """Return a few values of the parameters, by which members check that they still agree."""
