@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from frogzmq.backend.tensors.digests import sample_values
 from frogzmq.errors import ConfigError
+from frogzmq.team.state.layout import persistent_buffers
 
 SAMPLED_VALUES = 8  # per tensor
 
@@ -19,12 +20,8 @@ def sample_state(module: nn.Module) -> bytes:
 
     An update through ``.data`` would not change a tensor's version.
     """
-    buffers = [
-        buffer
-        for layer in module.modules()
-        for name, buffer in layer.named_buffers(recurse=False)
-        if name not in layer._non_persistent_buffers_set and not hasattr(layer, "track_running_stats")
-    ]
+    persistent = persistent_buffers(module).values()
+    buffers = [buffer.tensor for buffer in persistent if not hasattr(buffer.module, "track_running_stats")]
     values = [
         sample_values(tensor, SAMPLED_VALUES).cpu().double()
         for tensor in (*module.parameters(), *buffers)

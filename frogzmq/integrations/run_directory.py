@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -77,11 +77,8 @@ class RunDirectory:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Keep other members from writing or deleting checkpoints in the directory."""
-        self._acquire()
-        try:
+        with self._acquire():
             yield
-        finally:
-            self._write_lock.release()
 
     @contextmanager
     def unlocked(self) -> Iterator[None]:
@@ -94,9 +91,9 @@ class RunDirectory:
             for _ in range(depth):
                 self._acquire()
 
-    def _acquire(self) -> None:
+    def _acquire(self) -> AbstractContextManager[object]:
         try:
-            self._write_lock.acquire(timeout=DISK_TIMEOUT_S)
+            return self._write_lock.acquire(timeout=DISK_TIMEOUT_S)
         except Timeout:
             raise DeadlineExceeded(
                 f"Another process has been writing to {self._root} for {DISK_TIMEOUT_S:g} s. Check that disk."

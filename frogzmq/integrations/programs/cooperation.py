@@ -5,7 +5,6 @@ The local launcher creates the file. Deleting it also works on a full disk.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
 from pathlib import Path
@@ -26,8 +25,16 @@ def watch(job_dir: str) -> None:
             files.remove(Path(job_dir, ALONE_FILE))
 
     def note_calls(owner: Any, name: str) -> None:
-        if stock := getattr(owner, name, None):  # some builds of torch have no RPC
-            setattr(owner, name, _preceded(stock, note))
+        stock = getattr(owner, name, None)
+        if stock is None:  # some builds of torch have no RPC
+            return
+
+        @wraps(stock)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            note()
+            return stock(*args, **kwargs)
+
+        setattr(owner, name, call)
 
     def patch_stores(distributed: Any) -> None:
         if distributed.is_available():
@@ -42,12 +49,3 @@ def watch(job_dir: str) -> None:
             "torch.distributed.rpc": partial(note_calls, name="init_rpc"),
         }
     )
-
-
-def _preceded(function: Callable[..., Any], first: Callable[[], None]) -> Callable[..., Any]:
-    @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        first()
-        return function(*args, **kwargs)
-
-    return call
