@@ -321,7 +321,7 @@ class _Stream:
         self._timeout_s = group._group.timeout_s
         self.member: DiLoCoMember | None = None
         member = self._ensure_member()
-        member.exchange.streaming.wait_until(lambda: member.position.step > 0, STARTUP_TIMEOUT_S)
+        member.exchange.streaming.wait_until(lambda: member.exchange.position.step > 0, STARTUP_TIMEOUT_S)
 
     def _ensure_member(self) -> DiLoCoMember:
         """Return this rank's team member, starting a new team if there is none."""
