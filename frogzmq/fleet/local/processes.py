@@ -19,6 +19,7 @@ from frogzmq.fleet.local import failure_cause
 from frogzmq.fleet.local.output import RankFiles, RankOutput, print_status
 
 POLL_INTERVAL_S = 0.1
+MIN_DRAIN_READS = 32  # enough to empty a pseudo-terminal, which holds 68 KiB and returns 4 KiB at a time
 
 
 class RankProcess:
@@ -141,11 +142,14 @@ class RankProcesses:
     def drain(self, timeout_s: float) -> None:
         """Print the remaining output of the exited ranks.
 
-        The timeout is needed because a rank's child process may keep a pipe open.
+        The timeout is needed because a rank's child process may keep a pipe open. What the ranks themselves
+        wrote takes only a few reads, which are made even if slow printing has used up the time.
         """
         deadline = time.monotonic() + timeout_s
-        while self.output.is_open and time.monotonic() < deadline:
-            self.output.forward(0.05)
+        reads = 0
+        while self.output.is_open and (reads < MIN_DRAIN_READS or time.monotonic() < deadline):
+            self.output.forward(timeout_s / MIN_DRAIN_READS)
+            reads += 1
 
     def signal(self, signum: int, *, by_launcher: bool = False) -> None:
         """Signal all running ranks.
