@@ -9,17 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import subprocess
 import tempfile
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from frogzmq.base.platform import children, signals, terminal
+from frogzmq.base.platform import signals, terminal
 from frogzmq.base.platform.files import remove_tree
 from frogzmq.base.platform.network import free_port
 from frogzmq.base.platform.probes import GLOO_ON_LOOPBACK, private_bytes
@@ -31,6 +31,7 @@ from frogzmq.workbench.bench import measure, probes
 from frogzmq.workbench.bench.measure import BackendStats, MemorySample, SampleBlock
 from frogzmq.workbench.bench.probes import PeerStatus, query_peer
 from frogzmq.workbench.bench.spec import DDP, RankLayout, Spec, tensor_bytes
+from frogzmq.workbench.processes import Processes
 
 _GRACE_S = 3.0
 """How long a process has to exit after a stop request or a signal."""
@@ -59,10 +60,9 @@ class Ranks(Closable):
         # Keep the path short, because a Unix socket path is limited to 107 bytes.
         self.directory = Path(tempfile.mkdtemp(prefix="frogzmq-"))
         self.runtime_dirs = [self.directory / f"machine-{host}" for host in range(layout.peers)]
-        self.processes: list[subprocess.Popen[str]] = []
+        self.processes = Processes(_GRACE_S)
         self._on_line = on_line
         self._tails: list[deque[str]] = [deque(maxlen=_TAIL_LINES) for _ in range(layout.ranks)]
-        self._readers: list[threading.Thread] = []
         self._peer_pids: set[int] = set()
 
     def __enter__(self) -> Ranks:
@@ -71,7 +71,8 @@ class Ranks(Closable):
             path.mkdir(mode=0o700, exist_ok=True)
         try:
             for rank in range(self.layout.ranks):
-                self._start(rank, port)
+                command, env = self.command_and_environment(rank, port)
+                self.processes.start(command, env, partial(self._handle_line, rank))
         except BaseException:
             self.close()
             raise
@@ -96,30 +97,11 @@ class Ranks(Closable):
             **terminal.UTF8_ENVIRONMENT,
         }
 
-    def _start(self, rank: int, port: str) -> None:
-        command, env = self.command_and_environment(rank, port)
-        # Detach the rank so that Ctrl-C reaches only this process, which then shuts the ranks down.
-        process = children.start_detached(
-            command,
-            env=env,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            encoding="utf-8",
-            errors="replace",
-        )
-        self.processes.append(process)
-        reader = threading.Thread(target=self._read_output, args=(rank, process), daemon=True)
-        reader.start()
-        self._readers.append(reader)
-
-    def _read_output(self, rank: int, process: subprocess.Popen[str]) -> None:
-        assert process.stdout is not None
-        for line in process.stdout:
-            if not line.startswith(measure.MESSAGE_PREFIX):
-                self._tails[rank].append(line.rstrip("\n"))
-            if self._on_line is not None:
-                self._on_line(rank, line.rstrip("\n"))
+    def _handle_line(self, rank: int, line: str) -> None:
+        if not line.startswith(measure.MESSAGE_PREFIX):
+            self._tails[rank].append(line)
+        if self._on_line is not None:
+            self._on_line(rank, line)
 
     def peers(self) -> list[tuple[int, PeerStatus]]:
         """Return the machine index and the status of each peer that currently responds."""
@@ -138,13 +120,13 @@ class Ranks(Closable):
         """
         deadline = time.monotonic() + timeout_s
         while True:
-            codes = [process.poll() for process in self.processes]
+            codes = [process.poll() for process in self.processes.all]
             for rank, code in enumerate(codes):
                 if code:
                     outcome = signals.describe_exit(code)
                     raise RankFailed(self._failure_message(rank, outcome if code > 0 else f"was {outcome}"))
             if all(code == 0 for code in codes):
-                self._join_readers()
+                self.processes.close()  # waits for their last output
                 return
             if time.monotonic() > deadline:
                 rank = codes.index(None)
@@ -152,10 +134,6 @@ class Ranks(Closable):
             if poll is not None:
                 poll()
             time.sleep(poll_interval_s)
-
-    def _join_readers(self) -> None:
-        for reader in self._readers:
-            reader.join(1.0)
 
     def _failure_message(self, rank: int, problem: str) -> str:
         time.sleep(0.3)  # Give the other ranks time to print their errors.
@@ -169,15 +147,11 @@ class Ranks(Closable):
         """Terminate all processes of the run and remove its files."""
         with _signals_ignored():
             self.peers()
-            running = [process.pid for process in self.processes if process.poll() is None]
+            running = [process.pid for process in self.processes.all if process.poll() is None]
             # A peer that is still starting does not respond yet, but it can be found as a child of a rank.
             self._peer_pids.update(child for pid in running for child in descendants_of(pid))
-            terminate(self.processes, _GRACE_S)
+            self.processes.close()
             self._stop_peers()
-            self._join_readers()
-            for process in self.processes:
-                if process.stdout is not None:
-                    process.stdout.close()
             remove_tree(self.directory)
 
     def _stop_peers(self) -> None:

@@ -5,7 +5,6 @@ Each run gets a new lab (an emulated network of machines), so no state carries o
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections import deque
@@ -16,14 +15,13 @@ from typing import Any
 
 from frogzmq.base.compat import module_command
 from frogzmq.base.text import format_duration
+from frogzmq.workbench.bench.measure import parse_message
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import RunSpec
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.run import run
 
-RESULT_PREFIX = "frogzmq-campaign "
-"""Marks the line of a rank's output that carries its results."""
 TAIL_LINES = 12
 MAX_LINE_CHARS = 300
 TIMEOUT_FACTOR = 40.0
@@ -67,8 +65,9 @@ class RunOutput:
 
     def on_line(self, rank: int, text: str) -> None:
         """Handle one line of a rank's output. This is called from the reader threads."""
-        if text.startswith(RESULT_PREFIX):
-            self.results[rank] = json.loads(text.removeprefix(RESULT_PREFIX))
+        kind, values = parse_message(text)
+        if kind == "result":
+            self.results[rank] = values
         elif text.strip():
             self.tails.setdefault(rank, deque(maxlen=TAIL_LINES)).append(text.strip())
 

@@ -8,7 +8,6 @@ describes each one. CONTROL_SOCKET belongs to the link emulator, which counts th
 from __future__ import annotations
 
 import gc
-import json
 import sys
 import time
 from collections.abc import Callable
@@ -26,8 +25,8 @@ import frogzmq
 from frogzmq import hooks
 from frogzmq.diloco import DiLoCo
 from frogzmq.fabric.config import locate_runtime_dir
+from frogzmq.workbench.bench.measure import emit
 from frogzmq.workbench.bench.probes import query_peer
-from frogzmq.workbench.campaign.runner import RESULT_PREFIX
 from frogzmq.workbench.campaign.systems import NON_DDP_VARIANTS, TORCHFT, RunSpec, Settings, parse_system
 from frogzmq.workbench.campaign.workloads import Workload, example_module, make_workload
 from frogzmq.workbench.lab.emulator import Emulator
@@ -196,8 +195,7 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     if gradient_exchange.report is not None:
         rank_result |= {"used": gradient_exchange.report.used, "skipped": gradient_exchange.report.skipped}
     # The key "shard" holds this rank's ``record.RankResult``. It is unrelated to the ``shard`` mode.
-    results = {"shard": rank_result, "sent": sent, "received": received, "arrivals": observed}
-    print(RESULT_PREFIX + json.dumps(results), flush=True)
+    emit("result", shard=rank_result, sent=sent, received=received, arrivals=observed)
     dist.barrier()
     # If DDP outlived a Gloo group, it would join Gloo's threads while holding the GIL, which can deadlock.
     del gradient_exchange

@@ -6,16 +6,15 @@ import os
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from frogzmq.base.platform.processes import terminate
 from frogzmq.fabric.config import environment
 from frogzmq.fleet.local.screen import plain_text
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
+from frogzmq.workbench.processes import Processes
 
 MASTER_PORT = 29500
 TERMINATE_GRACE_S = 5.0
@@ -55,25 +54,18 @@ def run(
     Returns:
         The first nonzero exit code in rank order, 124 on timeout, or 0 if all ranks succeeded.
     """
-    world_size = len(lab.layout.hosts) * ranks_per_host
     # Peers may still be writing here during cleanup. The lab removes any leftovers after terminating them.
-    with tempfile.TemporaryDirectory(dir=lab.manifest.directory, ignore_cleanup_errors=True) as run_dir:
-        processes = []
-        readers = []
-        try:
-            for rank in range(world_size):
-                process = _start_rank(lab, command, rank, ranks_per_host, world_size, Path(run_dir), declare)
-                processes.append(process)
-                origin = f"{lab.layout.hosts[rank // ranks_per_host].name}.{rank}"
-                handle_line = partial(print_line, origin) if on_line is None else partial(on_line, rank)
-                reader = threading.Thread(target=read_output, args=(process, handle_line), daemon=True)
-                reader.start()
-                readers.append(reader)
-            return _wait(processes, timeout_s)
-        finally:
-            terminate(processes, TERMINATE_GRACE_S)
-            for reader in readers:
-                reader.join(TERMINATE_GRACE_S)
+    with (
+        tempfile.TemporaryDirectory(dir=lab.manifest.directory, ignore_cleanup_errors=True) as run_dir,
+        Processes(TERMINATE_GRACE_S) as processes,
+    ):
+        for rank in range(len(lab.layout.hosts) * ranks_per_host):
+            host = rank // ranks_per_host
+            env = _prepare_rank(lab, rank, ranks_per_host, Path(run_dir), declare)
+            origin = f"{lab.layout.hosts[host].name}.{rank}"
+            handle_line = partial(print_line, origin) if on_line is None else partial(on_line, rank)
+            processes.start(lab.command(host, command), env, handle_line)
+        return _wait(processes.all, timeout_s)
 
 
 def common_environment(lab: Lab) -> dict[str, str]:
@@ -88,21 +80,14 @@ def common_environment(lab: Lab) -> dict[str, str]:
     }
 
 
-def _start_rank(
-    lab: Lab,
-    command: Sequence[str],
-    rank: int,
-    ranks_per_host: int,
-    world_size: int,
-    run_dir: Path,
-    declare: bool,
-) -> subprocess.Popen[str]:
+def _prepare_rank(lab: Lab, rank: int, ranks_per_host: int, run_dir: Path, declare: bool) -> dict[str, str]:
+    """Create the files of a rank's machine, and return the rank's environment."""
     host = rank // ranks_per_host
     runtime_dir = run_dir / str(host)
     runtime_dir.mkdir(mode=0o700, exist_ok=True)
     env = common_environment(lab) | {
         "RANK": str(rank),
-        "WORLD_SIZE": str(world_size),
+        "WORLD_SIZE": str(len(lab.layout.hosts) * ranks_per_host),
         "LOCAL_RANK": str(rank % ranks_per_host),
         "LOCAL_WORLD_SIZE": str(ranks_per_host),
         "GROUP_RANK": str(host),
@@ -115,28 +100,7 @@ def _start_rank(
         config = run_dir / f"{host}.toml"
         config.write_text(f'uplink = "{up:.0f}bit"\ndownlink = "{down:.0f}bit"\n')
         env["FROGZMQ_CONFIG"] = os.fspath(config)
-    return start_process(lab.command(host, command), env)
-
-
-def start_process(command: Sequence[str], env: dict[str, str]) -> subprocess.Popen[str]:
-    """Start a process that Ctrl-C does not reach. Pass it to ``read_output``."""
-    return subprocess.Popen(
-        command,
-        env=env,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-        start_new_session=True,
-    )
-
-
-def read_output(process: subprocess.Popen[str], handle_line: Callable[[str], None]) -> None:
-    assert process.stdout is not None
-    with process.stdout:
-        for line in process.stdout:
-            handle_line(line.rstrip("\n"))
+    return env
 
 
 def _wait(processes: Sequence[subprocess.Popen[str]], timeout_s: float) -> int:

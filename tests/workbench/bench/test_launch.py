@@ -61,7 +61,7 @@ def test_error_names_the_failed_rank_and_includes_its_output() -> None:
     text = str(caught.value)
     assert "Rank 1 (2 ranks on 1 peer) exited with code 1" in text
     assert "out of cheese" in text
-    assert not any(is_alive(process.pid) for process in ranks.processes)
+    assert not any(is_alive(process.pid) for process in ranks.processes.all)
     assert not ranks.directory.exists()
 
 
@@ -84,7 +84,7 @@ def test_hung_ranks_are_killed_after_the_timeout() -> None:
         with pytest.raises(RankFailed, match="did not exit within 1 s"):
             ranks.wait(1)
     assert lines == ["ready"]
-    assert not is_alive(ranks.processes[0].pid)
+    assert not is_alive(ranks.processes.all[0].pid)
 
 
 @pytest.mark.linux
@@ -94,7 +94,7 @@ def test_keyboard_interrupt_leaves_no_processes_or_files() -> None:
         Ranks(RankLayout(2, 2), python_command("import time; time.sleep(600)")) as ranks,
     ):
         raise KeyboardInterrupt
-    assert not any(is_alive(process.pid) for process in ranks.processes)
+    assert not any(is_alive(process.pid) for process in ranks.processes.all)
     assert not ranks.directory.exists()
 
 

@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from frogzmq.base.compat import SAFE_PATH
-from frogzmq.base.platform.processes import terminate
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.namespaces import command_in
-from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment, read_output, start_process
+from frogzmq.workbench.lab.run import TERMINATE_GRACE_S, common_environment
+from frogzmq.workbench.processes import Processes
 
 
 def find_mpirun() -> str:
@@ -50,12 +50,9 @@ def launch(
         *("--prtemca", "plm_ssh_agent", " ".join([sys.executable, *SAFE_PATH, "-m", __name__])),
         *command,
     ]
-    process = start_process(command_in(machines[0], argv, hostname=machines[0]), common_environment(lab))
-    try:
-        read_output(process, on_line)
-        return process.wait()
-    finally:
-        terminate([process], TERMINATE_GRACE_S)
+    with Processes(TERMINATE_GRACE_S) as processes:
+        processes.start(command_in(machines[0], argv, hostname=machines[0]), common_environment(lab), on_line)
+        return processes.all[0].wait()
 
 
 if __name__ == "__main__":

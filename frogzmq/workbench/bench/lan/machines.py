@@ -80,7 +80,7 @@ def run_job(lan: LanSpec, job: Spec) -> None:
             ranks.wait(timeout_s, poll_interval_s=POLL_INTERVAL_S)
         except RankFailed as error:
             message = f"In the {job.backends[0]} job: {error}"
-            if any(process.returncode == -signal.SIGKILL for process in ranks.processes):
+            if any(process.returncode == -signal.SIGKILL for process in ranks.processes.all):
                 message += "\nIf the machine ran out of memory, use smaller --sizes."
             raise RankFailed(message) from None
     for name in NAMES:
