@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -44,13 +45,14 @@ _STARTUP_ALLOWANCE_S = 60.0
 """The part of a run's timeout that allows for processes to start and exit."""
 
 
-def _parse_numbers(text: str, option: str) -> list[int]:
-    try:
-        return [int(item) for item in text.split(",")]
-    except ValueError:
-        raise typer.BadParameter(
-            f"{text!r} is not a comma-separated list of numbers, such as 2,4.", param_hint=option
-        ) from None
+def _parse_counts(text: str, option: str) -> list[int]:
+    with suppress(ValueError):
+        counts = [int(item) for item in text.split(",")]
+        if min(counts) >= 1:
+            return counts
+    raise typer.BadParameter(
+        f"{text!r} is not a comma-separated list of numbers from 1 up, such as 2,4.", param_hint=option
+    )
 
 
 def parse_sizes(text: str) -> tuple[int, ...]:
@@ -95,12 +97,8 @@ def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
 
     Raises ``typer.BadParameter`` if a count is less than 1, or if all combinations are skipped.
     """
-    try:
-        pairs = [(r, p) for p in _parse_numbers(peers, "--peers") for r in _parse_numbers(ranks, "--ranks")]
-        # Pairs with a count below 1 are kept on purpose, so that ``RankLayout`` raises an error for them.
-        layouts = [RankLayout(r, p) for r, p in pairs if r >= p or min(r, p) < 1]
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="--ranks/--peers") from None
+    rank_counts, peer_counts = _parse_counts(ranks, "--ranks"), _parse_counts(peers, "--peers")
+    layouts = [RankLayout(r, p) for p in peer_counts for r in rank_counts if r >= p]
     if not layouts:
         raise typer.BadParameter(
             f"Cannot distribute {ranks} rank(s) over {peers} peer(s). Each peer needs at least one rank.",

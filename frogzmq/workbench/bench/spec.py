@@ -60,17 +60,6 @@ class RankLayout:
     ranks: int
     peers: int
 
-    def __post_init__(self) -> None:
-        if self.ranks < 1 or self.peers < 1:
-            raise ValueError(
-                f"At least 1 rank and 1 peer are required, but got {self.ranks} and {self.peers}."
-            )
-        if self.ranks < self.peers:
-            raise ValueError(
-                f"Cannot distribute {plural(self.ranks, 'rank')} over {self.peers} peers. "
-                "Each peer needs at least one rank."
-            )
-
     def host_of(self, rank: int) -> int:
         """Return the index of a rank's machine. Consecutive ranks share a machine."""
         return rank * self.peers // self.ranks

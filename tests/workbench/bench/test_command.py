@@ -41,7 +41,7 @@ def test_layouts_with_more_peers_than_ranks_are_omitted() -> None:
         (["--backends", "gloo"], "name at least two backends"),
         (["--ranks", "two"], "comma-separated list of numbers"),
         (["--ranks", "1", "--peers", "2"], "Cannot distribute"),
-        (["--ranks", "0"], "At least 1 rank"),
+        (["--ranks", "0"], "numbers from 1 up"),
         (["--seconds", "0"], "greater than 0"),
         (["--lan", "1000"], "use --lan 1Gbit"),
         (["--lan", ""], "use --lan 1Gbit"),
