@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from frogzmq.base.files import explain_os_errors, write_atomic
@@ -53,6 +53,7 @@ CAPTIONS = {
 YES_NO = {True: "yes", False: "no", None: "-"}
 EQUALITY = {True: "equal", False: "DIFFERENT", None: "-"}
 Table = list[list[str]]
+Columns = Mapping[str, Callable[[SystemStats], str]]
 
 
 def write_report(records: Sequence[Record], directory: Path, *, plots: bool = True) -> Path:
@@ -90,8 +91,8 @@ def tables(records: Sequence[Record]) -> list[tuple[str, Table]]:
     for record in records:
         for cell in cells(record):
             if cell.rows:
-                titled_tables.append((f"{record.title}: {cell.title}", times_table(cell)))
-                titled_tables.append(("", results_table(cell)))
+                titled_tables.append((f"{record.title}: {cell.title}", _table(TIME_COLUMNS, cell.rows)))
+                titled_tables.append(("", _table(RESULT_COLUMNS, cell.rows)))
         variants = variants_table(record)
         if len(variants) > 1:
             titled_tables.append((f"{record.title}: variants (not equivalent to DDP)", variants))
@@ -118,9 +119,9 @@ def _section(record: Record, plot_files: Sequence[str]) -> list[str]:
     for cell in cells(record):
         if cell.rows:
             parts.append(f"### {cell.title}")
-            parts += map(
-                _markdown_table, [times_table(cell), results_table(cell), _traffic_table(cell, record)]
-            )
+            parts.append(_markdown_table(_table(TIME_COLUMNS, cell.rows)))
+            parts.append(_markdown_table(_table(RESULT_COLUMNS, cell.rows)))
+            parts.append(_markdown_table(_traffic_table(cell, record)))
     for name in plot_files:
         title, caption = CAPTIONS[Path(name).stem.rpartition("-")[2]]
         parts += [f"![{title}]({name})", f"*{title}. {caption}*"]
@@ -161,60 +162,6 @@ def _setup_paragraph(record: Record) -> str:
     return "\n".join(parts)
 
 
-def times_table(cell: Cell) -> Table:
-    """Return the table of training times."""
-    header = [
-        "system",
-        "runs",
-        "median (s)",
-        "range (s)",
-        "spread",
-        "speedup vs Gloo",
-        "time / bound",
-        "rank skew (s)",
-    ]
-    rows = [
-        [
-            row.system,
-            _runs(row),
-            _number(row.median_s),
-            _range(row),
-            _percent(row.band),
-            "" if row.system == GLOO else _number(row.ratio),
-            _number(row.of_floor),
-            _number(row.ranks_apart_s),
-        ]
-        for row in cell.rows
-    ]
-    return [header, *rows]
-
-
-def results_table(cell: Cell) -> Table:
-    """Return the table of final losses and parameter comparisons."""
-    header = [
-        "system",
-        "held-out loss",
-        "loss matches Gloo",
-        "across ranks",
-        "across repeats",
-        "parameter hash",
-        "hash matches Gloo",
-    ]
-    rows = [
-        [
-            row.system,
-            _losses(row),
-            "" if row.system == GLOO else YES_NO[row.same_loss],
-            EQUALITY[row.ranks_equal],
-            EQUALITY[row.repeats_equal],
-            f"`{row.hashes[0][:12]}`" if len(row.hashes) == 1 else "-",
-            "" if row.system == GLOO else YES_NO[row.as_gloo],
-        ]
-        for row in cell.rows
-    ]
-    return [header, *rows]
-
-
 def _traffic_table(cell: Cell, record: Record) -> Table:
     """Return the table of MB per step and machine, and the largest upload relative to the gradient size."""
     steps = record.settings.steps
@@ -247,6 +194,11 @@ def variants_table(record: Record) -> Table:
 
 
 # -------------------------------------------------------------------------- formatting
+def _table(columns: Columns, rows: Iterable[SystemStats]) -> Table:
+    body = [[cell(row) for cell in columns.values()] for row in rows]
+    return [list(columns), *body]
+
+
 def _markdown_table(rows: Table) -> str:
     header, *body = rows
     lines = [header, ["---", *("---:" for _ in header[1:])], *body]
@@ -269,10 +221,27 @@ def _number(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f}"
 
 
-def _percent(value: float | None) -> str:
-    return "-" if value is None else f"{value:.0%}"
-
-
 def _inline_code(text: str) -> str:
     """Format a failed rank's arbitrary output as one line of inline code. Backticks become apostrophes."""
     return f"`{' '.join(text.split()).replace('`', chr(39))}`"
+
+
+TIME_COLUMNS: Columns = {
+    "system": lambda row: row.system,
+    "runs": _runs,
+    "median (s)": lambda row: _number(row.median_s),
+    "range (s)": _range,
+    "spread": lambda row: "-" if row.band is None else f"{row.band:.0%}",
+    "speedup vs Gloo": lambda row: "" if row.system == GLOO else _number(row.ratio),
+    "time / bound": lambda row: _number(row.of_floor),
+    "rank skew (s)": lambda row: _number(row.ranks_apart_s),
+}
+RESULT_COLUMNS: Columns = {
+    "system": lambda row: row.system,
+    "held-out loss": _losses,
+    "loss matches Gloo": lambda row: "" if row.system == GLOO else YES_NO[row.same_loss],
+    "across ranks": lambda row: EQUALITY[row.ranks_equal],
+    "across repeats": lambda row: EQUALITY[row.repeats_equal],
+    "parameter hash": lambda row: f"`{row.hashes[0][:12]}`" if len(row.hashes) == 1 else "-",
+    "hash matches Gloo": lambda row: "" if row.system == GLOO else YES_NO[row.as_gloo],
+}
