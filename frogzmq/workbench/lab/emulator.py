@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.config import xdg_dir
-from frogzmq.workbench.lab.layout import Host, Layout, PathConditions, SharedUplink
+from frogzmq.workbench.lab.layout import Host, Layout, PathConditions, SharedUplink, queue_bytes
 
 SOURCE = Path(__file__).with_name("emulator.c")
 HEADER = Path(__file__).with_name("segments.h")
@@ -147,8 +147,8 @@ class Emulator:
 
     def set_link(self, kind: Literal["host", "shared"], index: int, link: Host | SharedUplink) -> None:
         """Set the bandwidth and queue size of both directions of a machine's link or a shared uplink."""
-        up_queue_bytes = link.queue_bytes(link.up)
-        down_queue_bytes = link.queue_bytes(link.down)
+        up_queue_bytes = queue_bytes(link, link.up)
+        down_queue_bytes = queue_bytes(link, link.down)
         self.send_command(
             f"{kind} {index} up {link.up:.0f} down {link.down:.0f} "
             f"upq {up_queue_bytes} downq {down_queue_bytes}"

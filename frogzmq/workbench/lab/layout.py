@@ -42,11 +42,6 @@ def _as_queue(value: object) -> object:
     raise ValueError("a duration such as '100ms', a number of bytes, or a size such as '256KiB'")
 
 
-def _queue_bytes(queue: float, rate: float) -> int:
-    size = queue if isinstance(queue, int) else int(queue * rate / 8)
-    return max(size, 2 * MTU)
-
-
 def _format_seconds(value: float) -> str:
     return f"{value:.9f}s"
 
@@ -79,10 +74,6 @@ class Host(_LayoutModel):
     """The queue size for each direction of the link, in bytes or as the time to drain it at full bandwidth.
     Packets that do not fit are dropped."""
 
-    def queue_bytes(self, rate: float) -> int:
-        """Return the queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
-        return _queue_bytes(self.queue, rate)
-
 
 class SharedUplink(_LayoutModel):
     """A link that some machines share to reach all others, such as a building's internet connection."""
@@ -97,10 +88,6 @@ class SharedUplink(_LayoutModel):
     """Download bandwidth of all these machines together."""
     queue: Queue = 0.1
     """The queue size for each direction of the link, in bytes or as the time to drain it."""
-
-    def queue_bytes(self, rate: float) -> int:
-        """Return the queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
-        return _queue_bytes(self.queue, rate)
 
 
 class PathRule(_LayoutModel):
@@ -385,6 +372,12 @@ class Layout(_LayoutModel):
         outside = set(range(len(self.hosts))) - inside
         min_delay = min(min(self.path(i, j).delay, self.path(j, i).delay) for i in inside for j in outside)
         return nbytes * 8 / min(link.up, link.down) + min_delay
+
+
+def queue_bytes(link: Host | SharedUplink, rate: float) -> int:
+    """Return a link's queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
+    size = link.queue if isinstance(link.queue, int) else int(link.queue * rate / 8)
+    return max(size, 2 * MTU)
 
 
 def load_layout(name_or_path: str | Path) -> Layout:

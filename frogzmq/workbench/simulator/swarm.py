@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
 from typing import Any
@@ -71,6 +72,7 @@ def size_of(message: Control) -> int:
     return size
 
 
+@dataclass(eq=False, slots=True)
 class Node:
     """One simulated peer.
 
@@ -86,35 +88,19 @@ class Node:
         bytes: The number of bytes that it has sent.
     """
 
-    __slots__ = (
-        "alive",
-        "bytes",
-        "free_at",
-        "index",
-        "links",
-        "messages",
-        "partition",
-        "peer",
-        "started_at",
-        "swim",
-        "wake_at",
-        "x",
-        "y",
-    )
-
-    def __init__(self, index: int, peer: PeerId, x: float, y: float) -> None:
-        self.index = index
-        self.peer = peer
-        self.x = x
-        self.y = y
-        self.alive = False
-        self.partition = 0
-        self.started_at = 0.0
-        self.free_at = 0.0
-        self.wake_at = math.inf
-        self.links: dict[PeerId, float] = {}
-        self.messages = self.bytes = 0
-        self.swim: Swim
+    index: int
+    peer: PeerId
+    x: float
+    y: float
+    alive: bool = False
+    partition: int = 0
+    started_at: float = 0.0
+    free_at: float = 0.0
+    wake_at: float = math.inf
+    links: dict[PeerId, float] = field(default_factory=dict)
+    messages: int = 0
+    bytes: int = 0
+    swim: Swim = field(init=False, repr=False)
 
 
 class Swarm:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.lab.layout import Layout, known_layouts, load_layout
+from frogzmq.workbench.lab.layout import Layout, known_layouts, load_layout, queue_bytes
 from frogzmq.workbench.lab.main import app
 
 LOWER_BOUNDS_S = {
@@ -89,10 +89,10 @@ def test_layout_file_is_parsed(tmp_path: Path) -> None:
     layout = read(tmp_path, LAYOUT_TOML)
     a, b, c = layout.hosts
     assert (a.up, a.down, b.up) == (8e6, 1e9, 5e5)
-    assert (a.queue_bytes(a.up), a.queue_bytes(a.down)) == (65536, 65536)
+    assert (queue_bytes(a, a.up), queue_bytes(a, a.down)) == (65536, 65536)
     # The downlink's queue holds 20 ms at 16 Mbit/s. The uplink's has the minimum size of two packets.
-    assert (b.queue_bytes(b.down), b.queue_bytes(b.up)) == (40_000, 3000)
-    assert c.queue_bytes(c.up) == 1_250_000  # The default is 100 ms.
+    assert (queue_bytes(b, b.down), queue_bytes(b, b.up)) == (40_000, 3000)
+    assert queue_bytes(c, c.up) == 1_250_000  # The default is 100 ms.
     assert layout.path(0, 1).delay == layout.path(1, 0).delay == 0.003
     assert (layout.path(0, 2).delay, layout.path(2, 0).loss, layout.path(1, 2).loss) == (0.04, 0.01, 0.01)
     assert (layout.path(2, 1).delay, layout.path(2, 1).jitter, layout.path(2, 1).loss) == (0.04, 5e-4, 0.0)
@@ -260,7 +260,7 @@ def test_shared_uplink_is_changed_by_name(tmp_path: Path) -> None:
     layout = read(tmp_path, LAYOUT_TOML + UPLINK)
     changed = layout.with_changes("Office", {"up": "8Mbit", "queue": "20ms"})
     (uplink,) = changed.uplinks
-    assert (uplink.up, uplink.down, uplink.queue_bytes(uplink.up)) == (8e6, 2e6, 20_000)
+    assert (uplink.up, uplink.down, queue_bytes(uplink, uplink.up)) == (8e6, 2e6, 20_000)
     assert changed.hosts == layout.hosts
 
 
