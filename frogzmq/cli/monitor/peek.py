@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import math
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rich.text import Text
 
@@ -96,58 +95,7 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
 # ----------------------------------------------------------------------------------------------------
 # ``frogzmq peek``: the live state, as text or JSON.
 
-# topics of the published messages that signal a change in the peer's status
-SNAPSHOT_TOPICS = ("group", "peer", "member", "job", "counters")
-# a healthy peer publishes every second; after this much silence it is queried directly
-PUBLISH_TIMEOUT_S = 3.0
 RECENT_RUNS = 20
-
-
-class LiveSnapshot:
-    """Caches the local peer's snapshot (its status as JSON values) in ``state``.
-
-    To keep the load on the peer low, a new snapshot is requested only if the peer has published a change,
-    has operations or messages in flight, or has stopped publishing.
-    """
-
-    def __init__(self, peer: PeerQuery) -> None:
-        from frogzmq.fabric.daemon.monitoring.subscriber import Subscriber
-
-        self._peer = peer
-        self._last_message_at = time.monotonic()
-        self._subscriber = Subscriber(peer.directory, SNAPSHOT_TOPICS)
-        self.state = peer.snapshot()
-
-    def pause(self, seconds: float) -> None:
-        """Sleep, then refresh ``state`` if it is stale. Raises if the peer has exited."""
-        if self._peer.wait_for_exit(seconds) or self._is_stale():
-            self.state = self._peer.snapshot()
-
-    def _is_stale(self) -> bool:
-        # group["mail"]["waits"] is the number of pending point-to-point sends and receives.
-        stale = any(group["ops_in_flight"] or group["mail"]["waits"] for group in self.state["groups"])
-        for topic, message in self._subscriber.pending_events():
-            self._last_message_at = time.monotonic()
-            if topic != "counters" or self._apply_counters(message):
-                stale = True
-        return stale or time.monotonic() - self._last_message_at > PUBLISH_TIMEOUT_S
-
-    def _apply_counters(self, counters: dict[str, Any]) -> bool:
-        """Copy a ``counters`` message into ``state``, and return whether a full snapshot is needed too.
-
-        A full snapshot is needed if the number of local processes or of live machines in the cluster has
-        changed.
-        """
-        state = self.state
-        peers = counters["peers"]
-        state |= {name: counters[name] for name in ("uptime_s", "process", "counters", "arena", "traffic")}
-        for row in state["peers"]:
-            row.update(peers.get(row["peer"], {}))
-        cached_counts = (len(state["processes"]), state["swarm"].get("living", 0))
-        return cached_counts != (counters["processes"], counters["members"])
-
-    def close(self) -> None:
-        self._subscriber.close()
 
 
 def _with_runs(overview: Row, runs: Sequence[Run]) -> Row:
@@ -202,13 +150,12 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
         elif once:
             print(json.dumps(snapshot | {"overview": _with_runs(overview, runs)}, indent=2))
         else:
-            with closing(LiveSnapshot(peer)) as live:
-                while True:
-                    overview = feed.read().overview()
-                    run_feed.keep_current()
-                    runs = shown_runs(run_feed.runs(overview), RECENT_RUNS)
-                    print(json.dumps(live.state | {"overview": _with_runs(overview, runs)}), flush=True)
-                    # Read the feed at least once a second, because a report is timestamped when it is read.
-                    for _ in range(slices := math.ceil(interval_s)):
-                        live.pause(interval_s / slices)
-                        feed.read()
+            while True:
+                overview = feed.read().overview()
+                run_feed.keep_current()
+                runs = shown_runs(run_feed.runs(overview), RECENT_RUNS)
+                print(json.dumps(peer.snapshot() | {"overview": _with_runs(overview, runs)}), flush=True)
+                # Read the feed at least once a second, because a report is timestamped when it is read.
+                for _ in range(slices := math.ceil(interval_s)):
+                    peer.wait_for_exit(interval_s / slices)  # if it has exited, the next snapshot raises
+                    feed.read()
