@@ -175,15 +175,7 @@ def _run(spec: LaunchSpec, trainings: Trainings) -> Ending:
     if spec.max_nodes is None:
         return Launcher(spec, trainings).run()
     env = _rank_environment(spec) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{spec.max_nodes}"}
-    return MemberLauncher(
-        spec.command,
-        env,
-        trainings,
-        job=spec.job,
-        nproc=spec.nproc,
-        max_restarts=spec.max_restarts,
-        for_worker=spec.for_worker,
-    ).run()
+    return MemberLauncher(spec, env, trainings).run()
 
 
 def describe_launch(spec: LaunchSpec) -> LaunchInfo:

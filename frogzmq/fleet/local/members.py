@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import closing
+from typing import TYPE_CHECKING
 
 from frogzmq.base.platform import signals
 from frogzmq.errors import DeadlineExceeded, FrogError
@@ -20,6 +21,9 @@ from frogzmq.fleet.local.trainings import Trainings
 from frogzmq.integrations.programs.hooks import HOOKS_VARIABLE
 from frogzmq.integrations.programs.refusals import EXIT_REFUSED
 
+if TYPE_CHECKING:
+    from frogzmq.fleet.local.launcher import LaunchSpec
+
 LEFTOVER_TIMEOUT_S = 30.0  # a killed process can be stuck in a driver
 PEER_TIMEOUT_S = 30.0  # a peer that is silent for this long counts as gone
 
@@ -27,31 +31,17 @@ PEER_TIMEOUT_S = 30.0  # a peer that is silent for this long counts as gone
 class MemberLauncher:
     """Starts ``nproc`` members, and carries out the decisions of a ``RestartPolicy``."""
 
-    def __init__(
-        self,
-        command: Sequence[str],
-        env: Mapping[str, str],
-        trainings: Trainings,
-        *,
-        job: str,
-        nproc: int,
-        max_restarts: int,
-        for_worker: bool = False,
-    ) -> None:
-        self._command = command
+    def __init__(self, spec: LaunchSpec, env: Mapping[str, str], trainings: Trainings) -> None:
+        self._spec = spec
         self._env = env
         self._trainings = trainings
-        self._job = job
-        self._nproc = nproc
-        self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if max_restarts else 0.0
-        default_team = derive_job_name("team", qualify_job_name(job))
-        self._policy = restarts.RestartPolicy(nproc, max_restarts, default_team)
-        self._ranks = processes.RankProcesses(prefix_width=len(str(nproc - 1)), for_worker=for_worker)
-        self._for_worker = for_worker
-        self._max_restarts = max_restarts
-        self._watched: dict[
-            int, processes.RankProcess
-        ] = {}  # by local rank, until the policy knows of the exit
+        self._leftover_timeout_s = LEFTOVER_TIMEOUT_S if spec.max_restarts else 0.0
+        default_team = derive_job_name("team", qualify_job_name(spec.job))
+        self._policy = restarts.RestartPolicy(spec.nproc, spec.max_restarts, default_team)
+        prefix_width = len(str(spec.nproc - 1))
+        self._ranks = processes.RankProcesses(prefix_width, for_worker=spec.for_worker)
+        # by local rank, until the policy knows of the exit
+        self._watched: dict[int, processes.RankProcess] = {}
         self._pids: dict[int, set[int]] = {}  # by local rank
         self._queried_at = time.monotonic()
         self._silent_since = math.inf
@@ -62,7 +52,7 @@ class MemberLauncher:
         shutdown = processes.Shutdown(ranks, self._find_members)
         received: deque[int] = deque()
         with processes.handle_signals(lambda signum, _: received.append(signum)), closing(ranks):
-            for rank in range(self._nproc):
+            for rank in range(self._spec.nproc):
                 self._start(rank, {})
             while not self._policy.is_over:
                 ranks.output.forward(processes.POLL_INTERVAL_S)
@@ -77,10 +67,10 @@ class MemberLauncher:
                     self._handle(observed)
                 shutdown.escalate()
             ranks.drain(1.0)
-        has_announced_crashes = self._max_restarts and not shutdown.was_signaled
+        has_announced_crashes = self._spec.max_restarts and not shutdown.was_signaled
         by_exit = sorted(ranks.all, key=lambda rank_process: rank_process.exited_at)
         for exited in by_exit:
-            if not self._for_worker or (exited.process.returncode and not has_announced_crashes):
+            if not self._spec.for_worker or (exited.process.returncode and not has_announced_crashes):
                 print_status(f"{self._name(exited)}: {exited.describe()}.")
         if shutdown.was_signaled:
             return processes.Ending(EXIT_INTERRUPTED)
@@ -90,7 +80,7 @@ class MemberLauncher:
 
     def _exit_code(self) -> int:
         """Return the first failure, except that the process which has led a worker's team decides its job."""
-        if self._for_worker:
+        if self._spec.for_worker:
             for rank, latest in {process.rank: process for process in self._ranks.all}.items():
                 if self._trainings.has_led(rank):
                     return latest.process.wait()
@@ -103,12 +93,12 @@ class MemberLauncher:
 
     def _name(self, rank_process: processes.RankProcess) -> str:
         """Name a process. A worker needs the rank to find the output of the one that has failed."""
-        rank = f" (rank {rank_process.rank})" if self._for_worker and self._nproc > 1 else ""
-        return f"Process {rank_process.process.pid}{rank} of team {self._job!r}"
+        rank = f" (rank {rank_process.rank})" if self._spec.for_worker and self._spec.nproc > 1 else ""
+        return f"Process {rank_process.process.pid}{rank} of team {self._spec.job!r}"
 
     def _start(self, rank: int, env: Mapping[str, str]) -> None:
         env = {**self._env, **env, **self._trainings.start(rank), "LOCAL_RANK": str(rank)}
-        self._ranks.start(rank, self._command, env)
+        self._ranks.start(rank, self._spec.command, env)
         self._watched[rank] = started = self._ranks.all[-1]
         self._pids[rank] = {started.process.pid}
 
