@@ -19,7 +19,8 @@ from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.pairing import pair_machines
-from frogzmq.workbench.lab.run import common_environment, read_output, run, start_process
+from frogzmq.workbench.lab.run import common_environment, run
+from frogzmq.workbench.processes import Processes
 
 WARM_UP_STEPS = 4  # TCP, the peers and a team measure their speeds, and DDP rebuilds its buckets.
 FAULT_AFTER_STEP = 12  # two steps after a checkpoint, which is the average
@@ -125,9 +126,8 @@ def measure_recovery(fault: str, layout: Layout, plan: Plan) -> Run:
     (system,) = plan.systems
     machines = len(layout.hosts)
     output = Output()
-    processes = []
-    readers = []
-    with paired_lab(layout, plan) as (lab, program):
+    # The lab closes first, and ends the processes.
+    with Processes(TIMEOUT_S) as processes, paired_lab(layout, plan) as (lab, program):
         for machine in range(machines):
             env = common_environment(lab) | {
                 "MACHINE": str(machine),
@@ -137,20 +137,14 @@ def measure_recovery(fault: str, layout: Layout, plan: Plan) -> Run:
                 "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
             }
             launcher = torchrun_arguments(lab, machine) if system == "torchrun" else []
-            processes.append(start_process(lab.command(machine, [sys.executable, *launcher, *program]), env))
-            readers.append(
-                threading.Thread(target=read_output, args=(processes[-1], output.add), daemon=True)
-            )
-            readers[-1].start()
+            processes.start(lab.command(machine, [sys.executable, *launcher, *program]), env, output.add)
         if not output.fault_is_due.wait(TIMEOUT_S):
             raise output.error(f"{system} did not reach step {FAULT_AFTER_STEP}.")
         inject(fault, lab)
         try:
-            exit_codes = [process.wait(TIMEOUT_S) for process in processes]
+            exit_codes = [process.wait(TIMEOUT_S) for process in processes.all]
         except TimeoutExpired:
             raise output.error(f"{system} did not finish after the fault.") from None
-    for reader in readers:
-        reader.join(TIMEOUT_S)
     if any(exit_codes[:-1]):
         raise output.error(f"A surviving machine of {system} failed.")
     times, loss = output.timed_steps(system, machines)
