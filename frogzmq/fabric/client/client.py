@@ -84,8 +84,8 @@ class Client(PeerSession):
         self._closed = False
         # describes an uncaught exception to the other ranks
         self.describe_error: Callable[[BaseException], str] = lifecycle.summarize_error
-        self.jobs = JobCalls(self)
         self.queries = PeerQueries(self)
+        self.jobs = JobCalls(self, self.queries)
         self._groups: dict[int, GroupHandle] = {}
         self._pending_joins: dict[int, PendingReply] = {}
         self._next_handle = 1
@@ -293,10 +293,7 @@ class Client(PeerSession):
                 group.release_due(now)
 
     def _on_lost(self, error: FrogError) -> None:
-        """Fail everything that is waiting for the peer, and remove the shared memory of a dead peer."""
-        self.jobs.fail_pending(error)
-        for reply in list(self._pending_joins.values()):
-            reply.resolve(error=error)
+        """Fail the operations of all groups, and remove the shared memory of a dead peer."""
         for group in self.groups():
             group.fail(0, error)  # from sequence number 0 on, which means all operations
         for directory in self.arena.directories:  # shared memory outlives a peer that was killed

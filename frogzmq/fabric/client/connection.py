@@ -113,7 +113,7 @@ class PeerConnection:
     def wait_for_reply(self, reply: PendingReply, timeout_s: float, timeout_error: FrogError) -> object:
         """Wait for a reply and return its value. Raise its error, or ``timeout_error`` if it is late."""
         if not self.wait_for(reply, time.monotonic() + timeout_s):
-            raise self.lost or timeout_error
+            raise timeout_error if self.lost is None else copy_error(self.lost)
         if reply.error is not None:
             raise copy_error(reply.error)
         return reply.value

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import queue
 import re
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterable
+from concurrent import futures
 from contextlib import suppress
+from functools import partial
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 
+from frogzmq.base.background import BackgroundThread
 from frogzmq.base.types import PeerId
-from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
+from frogzmq.errors import ConfigError, DeadlineExceeded, GroupBroken, PeerUnreachable, from_code
 from frogzmq.fabric.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
 from frogzmq.fabric.client.handles import PendingReply, copy_error
+from frogzmq.fabric.client.queries import QUERY_TIMEOUT_S, PeerQueries
 from frogzmq.fabric.client.session import PeerSession
 from frogzmq.fabric.config import QUEUED_JOB_VARIABLE, environment
 from frogzmq.fabric.wire import local
@@ -46,7 +48,6 @@ REPLY_GRACE_S = 8.0
 # A participant is on standby while it waits for a free slot in a full job. The peer then sends it a status
 # note every few seconds. After this long without a note, the peer is assumed to be stuck.
 STANDBY_NOTE_TIMEOUT_S = 20.0
-QUERY_TIMEOUT_S = 5.0
 STOP_CALL_TIMEOUT_S = 60.0  # of a call that asks a member to stop, and waits until it has left
 STOP_RENEWAL_S = 20.0  # The next such call starts after this long, so that one is always pending.
 JOB_NAME_CHARS = 64
@@ -77,26 +78,18 @@ def resolve_host(host: str, timeout_s: float = DNS_TIMEOUT_S) -> list[str]:
     """Return the IP addresses of ``host``. Raise ``PeerUnreachable`` if it cannot be resolved in time."""
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
-    answers: queue.SimpleQueue[list[str] | str] = queue.SimpleQueue()  # the addresses, or an error message
-
-    def resolve() -> None:
-        try:
-            rows = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            answers.put(list(dict.fromkeys(str(row[4][0]) for row in rows)))
-        except (OSError, UnicodeError) as error:
-            answers.put(str(getattr(error, "strerror", None) or error))
-
-    threading.Thread(target=resolve, name="frogzmq-name", daemon=True).start()
+    lookup = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
     try:
-        answer = answers.get(timeout=timeout_s)
-    except queue.Empty:
-        answer = f"no name server answered within {timeout_s:g} s"
-    if isinstance(answer, str):
-        raise PeerUnreachable(
-            f"Cannot resolve the host name {host!r} on this machine: {answer}. Use the address of any "
-            "machine in the job, or omit the endpoint."
-        )
-    return answer
+        rows = BackgroundThread("frogzmq-name").submit(lookup).result(timeout_s)
+        return list(dict.fromkeys(str(row[4][0]) for row in rows))
+    except futures.TimeoutError:
+        reason = f"no name server answered within {timeout_s:g} s"
+    except (OSError, UnicodeError) as error:
+        reason = str(getattr(error, "strerror", None) or error)
+    raise PeerUnreachable(
+        f"Cannot resolve the host name {host!r} on this machine: {reason}. Use the address of any "
+        "machine in the job, or omit the endpoint."
+    )
 
 
 def validate_job_name(name: str) -> str:
@@ -145,9 +138,6 @@ def matching_teams(teams: set[str], text: str) -> set[str]:
     return {team for team in teams if wanted & {team, re.sub(r"-[0-9a-f]{6}$", "", team)}}
 
 
-ReplyT = TypeVar("ReplyT")
-
-
 class JobCalls:
     """The job and store calls of a ``Client``. The callbacks run in whichever thread is reading the socket.
 
@@ -163,11 +153,10 @@ class JobCalls:
             launcher) train as a ``Team``. Once True, it stays True.
     """
 
-    def __init__(self, client: PeerSession) -> None:
+    def __init__(self, client: PeerSession, queries: PeerQueries) -> None:
         self._client = client
+        self._queries = queries
         self._join_reply = PendingReply()
-        self._replies: dict[int, PendingReply] = {}
-        self._next_req = 1
         self.closed_jobs: dict[str, jobs.JobCloseNotice] = {}
         self._last_note_at = 0.0
         self.on_note: Callable[[str], None] = lambda text: None
@@ -203,7 +192,8 @@ class JobCalls:
                 # for as long as the peer's status notes arrive.
                 deadline = self._last_note_at + STANDBY_NOTE_TIMEOUT_S
                 if connection.lost is not None or not request.standby or time.monotonic() >= deadline:
-                    raise connection.lost or DeadlineExceeded(
+                    self._client.check_usable()
+                    raise DeadlineExceeded(
                         f"This machine's peer stopped responding while joining job {request.job!r}."
                     )
             if reply.error is not None:
@@ -227,7 +217,8 @@ class JobCalls:
 
     def num_waiting(self) -> int:
         """Return how many participants are waiting to join this process's job."""
-        status = self._query(jobs.JobStatusRequest(req=self._allocate_req()), jobs.JobStatusReply)
+        request = jobs.JobStatusRequest(req=self._queries.next_req())
+        status = self._queries.ask(request, jobs.JobStatusReply, QUERY_TIMEOUT_S + REPLY_GRACE_S)
         self.has_team |= status.team
         return status.waiting
 
@@ -238,7 +229,7 @@ class JobCalls:
         """
         me = self._client.welcome.who.peer
         query = self._new_call(me, stopping.LIST_MEMBERS, stopping.MembersQuery(job=job), QUERY_TIMEOUT_S)
-        result = self._query(query, CallResult)
+        result = self._queries.ask(query, CallResult, QUERY_TIMEOUT_S + REPLY_GRACE_S)
         if result.code:
             raise from_code(result.code, result.text)
         answer = parse_json(stopping.MembersAnswer, result.body)
@@ -254,16 +245,8 @@ class JobCalls:
 
     def _new_call(self, peer: PeerId, service: str, request: WireModel, timeout_s: float) -> StartCall:
         body = request.model_dump_json().encode()
-        return StartCall(req=self._allocate_req(), peer=peer, service=service, body=body, timeout_s=timeout_s)
-
-    def _query(self, request: jobs.JobStatusRequest | StartCall, reply_type: type[ReplyT]) -> ReplyT:
-        req, reply = self._send(request)
-        try:
-            self._wait(reply, QUERY_TIMEOUT_S)
-        finally:
-            self._replies.pop(req, None)
-        assert isinstance(reply.value, reply_type)
-        return reply.value
+        req = self._queries.next_req()
+        return StartCall(req=req, peer=peer, service=service, body=body, timeout_s=timeout_s)
 
     # ------------------------------------------------------------------------- store
     def store(self, round_id: str, call: KeyValueCall) -> KeyValueOutcome:
@@ -278,16 +261,11 @@ class JobCalls:
         for start in range(0, len(all_calls), MAX_PENDING_CALLS // 2):
             batch = all_calls[start : start + MAX_PENDING_CALLS // 2]
             sent = [self._send_key_value_call(round_id, call) for call in batch]
-            try:
-                for call, (_, reply) in zip(batch, sent, strict=True):
-                    self._wait(reply, call.wait_s)
-                    assert isinstance(reply.value, KeyValueReply)
-                    outcomes.append(reply.value.outcome)
-                    if outcomes[-1].code:
-                        raise from_code(outcomes[-1].code, outcomes[-1].text)
-            finally:
-                for req, _ in sent:
-                    self._replies.pop(req, None)
+            for call, reply in zip(batch, sent, strict=True):
+                outcome = self._queries.wait(reply, KeyValueReply, call.wait_s + REPLY_GRACE_S).outcome
+                if outcome.code:
+                    raise from_code(outcome.code, outcome.text)
+                outcomes.append(outcome)
         return outcomes
 
     def store_async(self, round_id: str, call: KeyValueCall) -> Callable[[], bytes | None]:
@@ -295,26 +273,11 @@ class JobCalls:
 
         That function returns None until the reply has arrived.
         """
-        _, reply = self._send_key_value_call(round_id, call)
+        reply = self._send_key_value_call(round_id, call)
         return lambda: reply.value.outcome.value if isinstance(reply.value, KeyValueReply) else None
 
-    def _send_key_value_call(self, round_id: str, call: KeyValueCall) -> tuple[int, PendingReply]:
-        return self._send(KeyValueRequest(req=self._allocate_req(), round=round_id, call=call))
-
-    def _allocate_req(self) -> int:
-        with self._client.lock:
-            req = self._next_req
-            self._next_req = req % 0xFFFFFFFF + 1
-        return req
-
-    def _send(self, message: jobs.JobStatusRequest | KeyValueRequest | StartCall) -> tuple[int, PendingReply]:
-        reply = self._replies[message.req] = PendingReply()
-        self._client.connection.send_json(message)
-        return message.req, reply
-
-    def _wait(self, reply: PendingReply, timeout_s: float) -> None:
-        timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
-        self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
+    def _send_key_value_call(self, round_id: str, call: KeyValueCall) -> PendingReply:
+        return self._queries.send(KeyValueRequest(req=self._queries.next_req(), round=round_id, call=call))
 
     # -------------------------------- message handlers (run in the thread that is reading the socket)
     def _on_message(self, message: jobs.JobJson | CallResult) -> None:
@@ -342,9 +305,4 @@ class JobCalls:
                     if notice.peer == member.peer:
                         self.on_member_left(notice)
             case jobs.JobStatusReply() | KeyValueReply() | CallResult():
-                self._replies.get(message.req, PendingReply()).resolve(message)  # absent after a timeout
-
-    def fail_pending(self, error: FrogError) -> None:
-        """Fail all pending calls, because the connection to the peer has ended."""
-        for reply in [self._join_reply, *list(self._replies.values())]:
-            reply.resolve(error=error)
+                self._queries.on_reply(message)
