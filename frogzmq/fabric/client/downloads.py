@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from frogzmq.base.types import PeerId
 from frogzmq.errors import ContentNotFound, IntegrityError
-from frogzmq.fabric.client.store import FetchCanceled, StoreClient
+from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.store.checkout import check_destination, check_kind, checkout, is_intact
 from frogzmq.fabric.store.disk import MissingChunks, Store, match_prefix
 from frogzmq.fabric.wire.content import ContentManifest
@@ -54,45 +52,29 @@ def use_content(
     )
 
 
-def download(  # noqa: PLR0913  the options are keyword-only
+def download(
     client: StoreClient,
     store: Store,
     digest: str,
     dest: str | Path,
     *,
-    name: str = "",
-    sources: Sequence[PeerId] = (),
-    keep_chunks: bool = False,
     merge: bool = False,
     progress: Callable[[int, int], None] | None = None,
     write_progress: Callable[[int, int], None] | None = None,
-    cancel: threading.Event | None = None,
     stall_timeout_s: float = 60,
 ) -> None:
     """Fetch content and write it to ``dest``. Does nothing if ``dest`` is an intact checkout of it.
 
     ``progress`` reports the fetch, and ``write_progress`` the writing of the files. ``StoreClient.fetch`` and
-    ``checkout`` describe the other arguments and the errors. ``name`` defaults to the path of ``dest``.
+    ``checkout`` describe the other arguments and the errors.
     """
 
     def fetch() -> None:
-        client.fetch(
-            digest,
-            sources=sources,
-            name=name or str(Path(dest).absolute()),
-            progress=progress,
-            stall_timeout_s=stall_timeout_s,
-            cancel=cancel,
-        )
-
-    def report(done: int, total: int) -> None:
-        if cancel is not None and cancel.is_set():
-            raise FetchCanceled(f"The download to {dest} was canceled.")
-        if write_progress is not None:
-            write_progress(done, total)
+        name = str(Path(dest).absolute())
+        client.fetch(digest, name=name, progress=progress, stall_timeout_s=stall_timeout_s)
 
     def write(_: ContentManifest) -> None:
-        checkout(store, digest, dest, keep_chunks=keep_chunks, merge=merge, progress=report)
+        checkout(store, digest, dest, merge=merge, progress=write_progress)
 
     with store.hold(digest):
         if is_intact(store, digest, dest):
