@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from frogzmq.base.digests import TensorHasher
@@ -20,15 +21,13 @@ class Waitable(Protocol):
     def done(self) -> bool: ...
 
 
+@dataclass(slots=True, eq=False)
 class PendingReply:
     """A minimal future for the reply to a request that is not an operation. The first ``resolve`` wins."""
 
-    __slots__ = ("done", "error", "value")
-
-    def __init__(self) -> None:
-        self.done = False
-        self.value: object = None
-        self.error: FrogError | None = None
+    done: bool = False
+    value: object = None
+    error: FrogError | None = None
 
     def resolve(self, value: object = None, error: FrogError | None = None) -> None:
         if not self.done:
@@ -58,6 +57,7 @@ class HandleGroup(Protocol):
     def release(self, seq: int) -> None: ...
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Handle:
     """A pending collective or point-to-point message.
 
@@ -76,36 +76,18 @@ class Handle:
         watchers: The callbacks registered with `add_done_callback()`, or None.
     """
 
-    __slots__ = (
-        "deadline",
-        "done",
-        "error",
-        "finish",
-        "group",
-        "held",
-        "seq",
-        "sinks",
-        "src",
-        "taken",
-        "timeout_s",
-        "watchers",
-    )
-
-    def __init__(
-        self, group: HandleGroup, src: Bytes | None, sinks: Sequence[Bytes], timeout_s: float
-    ) -> None:
-        self.group = group
-        self.src = src
-        self.sinks = sinks
-        self.timeout_s = timeout_s
-        self.deadline = math.inf
-        self.held = 0.0
-        self.finish: Callable[[], None] | None = None
-        self.seq = 0
-        self.taken = 0
-        self.done = False
-        self.error: FrogError | None = None
-        self.watchers: list[Callable[[Any], None]] | None = None
+    group: HandleGroup
+    src: Bytes | None
+    sinks: Sequence[Bytes]
+    timeout_s: float
+    deadline: float = math.inf
+    held: float = 0.0
+    finish: Callable[[], None] | None = None
+    seq: int = 0
+    taken: int = 0
+    done: bool = False
+    error: FrogError | None = None
+    watchers: list[Callable[[Any], None]] | None = None
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Block until the operation is done.

@@ -17,6 +17,7 @@ more reliable one: there, network delays affect only the other ranks, so they ca
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
@@ -35,27 +36,18 @@ class StragglerWait(NamedTuple):
     seconds: float
 
 
+@dataclass(slots=True, eq=False)
 class StragglerTracker:
     """Accumulates the time that one group waited for each rank, using a few numbers per rank."""
 
-    __slots__ = (
-        "_last_op_at",
-        "_last_step_at",
-        "_pending",
-        "_step_plans",
-        "_step_waits",
-        "_total_waits",
-        "began_at",
-    )
-
-    def __init__(self) -> None:
-        self.began_at: float | None = None  # When the first operation completed.
-        # When the latest operation and the latest step completed.
-        self._last_op_at = self._last_step_at = 0.0
-        self._pending: list[Op] = []  # Completed operations that have not been processed yet.
-        self._step_plans: set[int] = set()  # The `id()` of each plan in this step, since plans can be large.
-        self._step_waits: dict[int, float] = {}  # Each rank's longest wait in the current step.
-        self._total_waits: dict[int, float] = {}  # Each rank's total wait over all earlier steps.
+    began_at: float | None = None  # When the first operation completed.
+    _last_op_at: float = 0.0  # When the latest operation completed.
+    _last_step_at: float = 0.0  # When the latest step completed.
+    _pending: list[Op] = field(default_factory=list)  # Completed operations that have not been processed yet.
+    # The `id()` of each plan in this step, since plans can be large.
+    _step_plans: set[int] = field(default_factory=set)
+    _step_waits: dict[int, float] = field(default_factory=dict)  # Each rank's longest wait in this step.
+    _total_waits: dict[int, float] = field(default_factory=dict)  # Each rank's total over all earlier steps.
 
     def on_op_completed(self, op: Op, now: float) -> None:
         """Record a completed operation."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import count, cycle
 from typing import Any, TypeAlias
@@ -111,6 +112,7 @@ FrameBuilder: TypeAlias = Callable[[], tuple[bytes, Any]]
 _tags = cycle(range(FIRST_TAG, 1 << 15))
 
 
+@dataclass(slots=True, eq=False)
 class Lane:
     """One lane to a peer, with estimates of its backlog and throughput.
 
@@ -118,26 +120,14 @@ class Lane:
     number with which the meter finds the lane's TCP connection (see ``meter.FIRST_TAG``).
     """
 
-    __slots__ = (
-        "handoff_bytes",
-        "in_flight_bytes",
-        "last_send_at",
-        "rate",
-        "route",
-        "socket",
-        "tag",
-        "unsent_bytes",
-    )
-
-    def __init__(self, sock: ZmqSocket, route: bytes = b"") -> None:
-        self.socket = sock
-        self.route = route
-        self.tag = next(_tags)
-        # Bytes that the kernel has not sent yet, and bytes that ZeroMQ may not have passed to the kernel yet.
-        self.unsent_bytes = self.handoff_bytes = 0
-        self.in_flight_bytes = 0  # bytes sent but not yet acknowledged
-        self.last_send_at = 0.0
-        self.rate = 0.0  # bytes per second; 0 if unknown
+    socket: ZmqSocket
+    route: bytes = b""
+    tag: int = field(default_factory=lambda: next(_tags))
+    unsent_bytes: int = 0  # bytes that the kernel has not sent yet
+    handoff_bytes: int = 0  # bytes that ZeroMQ may not have passed to the kernel yet
+    in_flight_bytes: int = 0  # bytes sent but not yet acknowledged
+    last_send_at: float = 0.0
+    rate: float = 0.0  # bytes per second; 0 if unknown
 
     def refresh(self, state: LaneState | None, now: float) -> None:
         """Refresh the estimates. ``state`` is None if the meter does not know this lane yet."""
