@@ -109,9 +109,9 @@ class WorkerThreads:
             heapq.heappush(self._queue, (priority, next(self._submission_counter), tag, task))
             self._condition.notify()
 
-    def post_result(self, tag: Any, value: Any) -> None:
-        """Deliver a result from a thread outside the pool to the event loop. Thread-safe."""
-        self._outcomes.append(Outcome(tag, value, None))
+    def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
+        """Have the event loop call ``callback(*args)``. Thread-safe."""
+        self._outcomes.append(Outcome((lambda *_: callback(*args), None), None, None))
         self._wakeup.set()
 
     def defer(self, tag: Any) -> None:

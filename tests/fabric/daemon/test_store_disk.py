@@ -36,13 +36,13 @@ class Peer:
         self.core = PeerCore(identity(1, "a"), CoreSettings(), random.Random(1))
         self._results = SimpleQueue()
         driver = SimpleNamespace(core=self.core, feed=self.events.append, clock=lambda: 0.0)
-        workers = SimpleNamespace(post_result=lambda *result: self._results.put(result))
+        workers = SimpleNamespace(call_soon=lambda *result: self._results.put(result))
         self.disk = StoreDisk(driver, workers, StoreSettings(directory / "store", 1 << 30, directory))
         self.store = self.disk._open()
 
     def finish_task(self):
-        (function, argument), value = self._results.get(timeout=DEADLINE_S)
-        function(argument, value)
+        function, value = self._results.get(timeout=DEADLINE_S)
+        function(value)
 
 
 @pytest.fixture

@@ -40,15 +40,16 @@ def collect(workers: WorkerThreads, count: int) -> list[Outcome]:
 
 def test_outcomes_are_returned_in_bounded_batches() -> None:
     workers = WorkerThreads(1)
+    called: list[int] = []
     for number in range(3 * MAX_OUTCOMES_PER_POLL):
-        workers.post_result(number, None)
+        workers.call_soon(called.append, number)
     poller = select.poll()
     poller.register(workers.fd, select.POLLIN)
     for batch in range(3):
         assert poller.poll(0), "remaining outcomes must wake the event loop again"
-        assert [o.tag for o in workers.finished()] == list(
-            range(batch * MAX_OUTCOMES_PER_POLL, (batch + 1) * MAX_OUTCOMES_PER_POLL)
-        )
+        for (callback, subject), value, _ in workers.finished():
+            callback(subject, value)
+        assert called == list(range((batch + 1) * MAX_OUTCOMES_PER_POLL))
     assert workers.finished() == []
     assert workers.close()
 

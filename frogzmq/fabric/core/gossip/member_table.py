@@ -79,7 +79,7 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
         )
         for update in message.rows:
             peer, incarnation, status = update[:3]
-            dead_remotely = status == DEAD and peer in self.members.records and not self.members.is_gone(peer)
+            dead_remotely = status == DEAD and self.members.is_live(peer)
             if dead_remotely and sender_was_isolated and peer != me:
                 continue
             if peer == me or self.members.accepts(peer, (incarnation, SUSPECT if dead_remotely else status)):

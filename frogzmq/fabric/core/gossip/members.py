@@ -188,6 +188,9 @@ class MemberList:
         member = self.records.get(peer)
         return update > member[:2] if member is not None else len(self.records) < CLUSTER_MEMBERS
 
+    def is_live(self, peer: PeerId) -> bool:
+        return peer in self.records and not self.is_gone(peer)
+
     def is_gone(self, peer: PeerId) -> bool:
         member = self.records.get(peer)
         return member is not None and member.status >= DEAD

@@ -92,7 +92,7 @@ class Swim:
 
     def on_connected(self, who: Identity, incarnation: int, now: float) -> None:
         """Add a member that is directly connected, through a configured address or an inbound connection."""
-        is_new = who.peer not in self.members.records or self.members.is_gone(who.peer)
+        is_new = not self.members.is_live(who.peer)
         self.dissemination.on_connected(who, incarnation, now)
         if is_new:
             self.anti_entropy.compare(who.peer, membership.TableId.MEMBERS, now)
@@ -351,7 +351,7 @@ class Membership:
         """Open a link to a member, or postpone closing the existing one."""
         if peer in self._opened_at:
             self._opened_at[peer] = now
-        elif peer in self.members.records and not self.members.is_gone(peer):
+        elif self.members.is_live(peer):
             self._connect(peer, now, out)
 
     def _sweep(self, now: float, out: list[Effect], *, busy: bool) -> None:

@@ -296,7 +296,7 @@ class JobDirectory(ReplicatedTable[JobRecordMessage]):
 
     # ------------------------------------------------------------- owner liveness and expiry
     def _is_alive(self, peer: PeerId) -> bool:
-        return self._peers.is_up(peer) or (peer in self._members.records and not self._members.is_gone(peer))
+        return self._peers.is_up(peer) or self._members.is_live(peer)
 
     def link_down(self, peer: PeerId) -> None:
         """Stop using a machine's records. They are still replicated, because other peers may reach it."""

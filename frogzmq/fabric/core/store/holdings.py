@@ -65,15 +65,14 @@ class HoldingsTable(ReplicatedTable[HoldingsRecord]):
         if record.peer == self._me:
             self._version = max(self._version, record.version)
             self._write_own(self._own_holdings(), now)
-        elif self._is_alive(record.peer) and (old is not None or len(self.records) < limits.HOLDINGS_RECORDS):
+        elif self._members.is_live(record.peer) and (
+            old is not None or len(self.records) < limits.HOLDINGS_RECORDS
+        ):
             self._store(record, now)
 
     def remove_if_departed(self, peer: PeerId) -> None:
         if peer != self._me and self._members.is_gone(peer):
             self._remove(peer)
-
-    def _is_alive(self, peer: PeerId) -> bool:
-        return peer in self._members.records and not self._members.is_gone(peer)
 
     def _store(self, record: HoldingsRecord, now: float) -> None:
         self._remove(record.peer)

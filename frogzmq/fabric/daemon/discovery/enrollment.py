@@ -114,7 +114,7 @@ class Enrollment:
         except ConfigError as error:
             found.problems.append(str(error))
         finally:
-            self._network.workers.post_result((self._on_lookup, None), found)
+            self._network.workers.call_soon(self._on_lookup, found)
 
     @staticmethod
     def _resolve(host: str, found: _Lookup) -> None:
@@ -123,7 +123,7 @@ class Enrollment:
         except OSError as error:
             found.problems.append(f"No machine is found through FROGZMQ_ENROLL_HOSTS yet: {error}.")
 
-    def _on_lookup(self, _: None, found: _Lookup) -> None:
+    def _on_lookup(self, found: _Lookup) -> None:
         if self._is_closed:
             self.close()  # the thread may have published the addresses again
             return
@@ -177,7 +177,7 @@ class Enrollment:
             return peer == core.id
         peer = PeerId(peer)
         # Large clusters close the links that they do not need, so it suffices that gossip finds it alive.
-        return core.peers.is_up_or_connecting(peer) or (peer in members.records and not members.is_gone(peer))
+        return core.peers.is_up_or_connecting(peer) or members.is_live(peer)
 
     def _introduce(self) -> Introduction:
         others = [

@@ -13,6 +13,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from frogzmq.base.text import list_some
@@ -192,13 +193,10 @@ class LanDiscovery:
         if self._addresses:
             me = self.driver.core.me.peer
             port = self.known_hosts.transport.listener.port
-            self._mdns = MdnsService(me, port, self._post_discovery, self._addresses)
+            on_found = partial(self._workers.call_soon, self._on_discovered)
+            self._mdns = MdnsService(me, port, on_found, self._addresses)
 
-    def _post_discovery(self, peer: PeerId, endpoints: list[str]) -> None:
-        self._workers.post_result((self._on_discovered, (peer, endpoints)), None)
-
-    def _on_discovered(self, found: tuple[PeerId, list[str]], _: None) -> None:
-        peer, endpoints = found
+    def _on_discovered(self, peer: PeerId, endpoints: list[str]) -> None:
         self._hint_at = float("inf")
         # A peer that counts as up may have just moved, and it does not repeat its announcement.
         self.known_hosts.try_endpoints(peer, endpoints)

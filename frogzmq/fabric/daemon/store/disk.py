@@ -83,13 +83,11 @@ class StoreDisk:
                 outcome = on_error, error
             except Exception as error:
                 log.exception("An operation on the store in %s failed.", self._settings.directory)
-                outcome = (
-                    on_error,
-                    InternalError(f"Cannot use the store in {self._settings.directory}: {error}"),
-                )
+                failure = InternalError(f"Cannot use the store in {self._settings.directory}: {error}")
+                outcome = on_error, failure
             with self._lock:
                 if not self._is_closed:
-                    self._workers.post_result((_call, outcome[0]), outcome[1])
+                    self._workers.call_soon(*outcome)
 
         if pool not in self._pools:
             from concurrent.futures import ThreadPoolExecutor
@@ -210,7 +208,3 @@ class StoreDisk:
 def _holding(entry: StoreEntry) -> Holding:
     label = entry.label[: limits.LABEL_CHARS]
     return Holding(digest=entry.digest, kind=entry.kind, size=entry.size, label=label)
-
-
-def _call(callback: Callable[[Any], None], value: object) -> None:
-    callback(value)

@@ -220,9 +220,9 @@ class Resolver:
                 result = self._choose_address(endpoint, lambda: self._latest_lookup.get(endpoint) is token)
             except OSError as error:
                 result = LinkFailure(str(error))
-            self._workers.post_result((deliver, endpoint), result)
+            self._workers.call_soon(deliver, result)
 
-        def deliver(_: str, result: str | LinkFailure) -> None:
+        def deliver(result: str | LinkFailure) -> None:
             self._num_lookups -= 1
             if self._latest_lookup.get(endpoint) is token:
                 callback(result)

@@ -115,10 +115,7 @@ class PeerNetwork:
     def on_aes_connection_lost(self, peer: str) -> None:
         """Notify the core that the connection to the peer's AES port broke, so chunks may have been lost."""
         # Deferred to the event loop, because the failure may be detected in the middle of sending chunks.
-        self.workers.post_result((self._report_lost_chunks, peer), None)
-
-    def _report_lost_chunks(self, peer: str, _: None) -> None:
-        self.driver.execute(self.core.on_chunk_connection_lost(PeerId(peer)))
+        self.workers.call_soon(lambda: self.driver.execute(self.core.on_chunk_connection_lost(PeerId(peer))))
 
     def on_version_mismatch(self, source: str, remote_version: int) -> None:
         log.warning(
