@@ -333,16 +333,7 @@ class RankConsumed:
     gid: GroupId
     rank: int
     seq: int
-
-
-@dataclass(slots=True)
-class RankResultHashed:
-    """A local rank has copied out and hashed its result. Replaces `RankConsumed` in groups with receipts."""
-
-    gid: GroupId
-    rank: int
-    seq: int
-    root: Digest  # Merkle root of the bytes that the rank received.
+    root: Digest | None = None  # In groups with receipts: the Merkle root of the bytes that it received.
 
 
 @dataclass(slots=True)
@@ -459,7 +450,6 @@ Event: TypeAlias = (
     | RankPosted
     | RankReady
     | RankConsumed
-    | RankResultHashed
     | RankLeft
     | PartReduced
     | PieceReduced

@@ -50,7 +50,6 @@ LOCAL_EVENT_HANDLERS: dict[type, Callable[[Group, Any, float, list[Effect]], Non
     events.PartReduced: Group.on_part_reduced,
     events.PieceReduced: Group.on_piece_reduced,
     events.RankConsumed: Group.on_rank_consumed,
-    events.RankResultHashed: Group.on_rank_consumed,
     events.ResultHashed: Group.on_result_hashed,
     **dict.fromkeys(get_args(events.MessageEvent), Group.on_message_event),
 }

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
-
-from frogzmq.errors import ConfigError
+from dataclasses import dataclass, field
 
 MAX_REJECTED_PEERS = 4096  # Maximum number of entries in `Counters.rejected_by_peer`.
 
 
 @dataclass(frozen=True, slots=True)
 class CoreSettings:
-    """Immutable settings of one peer's core.
-
-    Raises:
-        ConfigError: If a value is not positive, or if two values are inconsistent.
-    """
+    """Immutable settings of one peer's core. A daemon always uses the defaults."""
 
     chunk_bytes: int = 1 << 20
     """Chunk size limit, raised for large tensors. Larger chunks need fewer headers but pipeline less."""
@@ -56,25 +50,6 @@ class CoreSettings:
     """How long to keep redialing a lost peer that is not named in the configuration."""
     max_peers: int = 4096
     """Capacity of the peer table. When full, it evicts the oldest failed peer or else refuses the new one."""
-
-    def __post_init__(self) -> None:
-        for setting in fields(self):
-            if getattr(self, setting.name) <= 0:
-                raise ConfigError(f"{setting.name} must be positive, but is {getattr(self, setting.name)!r}.")
-        ordered_pairs = (
-            ("ping_interval_s", "slow_after_s"),
-            ("slow_after_s", "silent_dead_after_s"),
-            ("probe_timeout_s", "hello_timeout_s"),
-            ("hello_timeout_s", "reach_timeout_s"),
-            ("redial_min_s", "redial_max_s"),
-            ("chunk_bytes", "credit_bytes"),
-        )
-        for lower, upper in ordered_pairs:
-            if getattr(self, lower) > getattr(self, upper):
-                message = (
-                    f"{lower} = {getattr(self, lower)!r} must not exceed {upper} = {getattr(self, upper)!r}."
-                )
-                raise ConfigError(message)
 
 
 @dataclass(slots=True)

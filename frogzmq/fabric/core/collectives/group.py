@@ -214,11 +214,9 @@ class Group(GroupState):
             op.on_piece_reduced(event.piece, event.digest, out)
             self.update_op(op, now, out)
 
-    def on_rank_consumed(
-        self, event: events.RankConsumed | events.RankResultHashed, now: float, out: list[Effect]
-    ) -> None:
+    def on_rank_consumed(self, event: events.RankConsumed, now: float, out: list[Effect]) -> None:
         """Handle a local rank having copied out its result."""
-        if isinstance(event, events.RankResultHashed) and self.receipts is not None:
+        if event.root is not None and self.receipts is not None:
             self.receipts.on_rank_digest(event.rank, event.seq, event.root, now, out)
         op = self.ops.get(event.seq)
         if op is not None:
@@ -780,6 +778,12 @@ class Group(GroupState):
     def _broadcast(self, message: GroupFailed | RankGone, out: list[Effect]) -> None:
         """Send a message to every other machine of the group."""
         out.extend(Send(host.peer, message) for index, host in enumerate(self.hosts) if index != self.my_host)
+
+    @property
+    def gone_ranks(self) -> list[int]:
+        """The ranks that have left or failed, including those of failed machines."""
+        lost = (rank for host in self.failed_hosts for rank in self.hosts[host].ranks)
+        return sorted({*self.departed_ranks, *lost})
 
     @property
     def is_forming(self) -> bool:

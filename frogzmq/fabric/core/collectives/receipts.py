@@ -2,7 +2,7 @@
 
 ```text
 operation completes -> HashResult -> driver hashes the result -> ResultHashed --+
-rank copies out and hashes its result -> RankResultHashed ----------------------+--> local digests are sent
+rank copies out and hashes its result -> RankConsumed --------------------------+--> local digests are sent
 another machine's digests arrive -> OpReceipt ----------------------------------+--> all digests are compared
 ```
 

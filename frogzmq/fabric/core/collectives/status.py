@@ -105,9 +105,7 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
         "order": str(group.options.order),
         "state": state,
         "error": group.first_failure.text if group.first_failure is not None else "",
-        "gone": sorted(
-            {*group.departed_ranks, *(r for host in group.failed_hosts for r in group.hosts[host].ranks)}
-        ),
+        "gone": group.gone_ranks,
         "ranks": [
             {
                 "rank": rank,
@@ -121,7 +119,6 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
             "bits_per_s": group.plans.tables[-1].host_rates,
             "sites": list(group.plans.tables[-1].site_of),
             "shares": group.plans.tables[-1].shares,
-            "from_op": group.plans.tables[-1].first_seq,
         },
         "ops": [_op_snapshot(group, op, now) for op in in_flight[:MAX_OPS_SHOWN]],
         "ops_in_flight": len(in_flight),

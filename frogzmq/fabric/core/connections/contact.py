@@ -34,25 +34,19 @@ COALESCE_S = 0.005  # bytes within this interval count as simultaneous; keeps sm
 
 @dataclass(slots=True)
 class RateMeter:
-    """Exponentially weighted throughput in bytes per second, and its peak."""
+    """Exponentially weighted throughput in bytes per second."""
 
     time_constant_s: float = 2.0
     total: int = 0
-    _peak: float = 0.0
     _weighted_bytes: float = 0.0
     _decayed_at: float = -math.inf
 
     def add(self, nbytes: int, now: float) -> None:
         if now - self._decayed_at >= COALESCE_S:
-            self._peak = self.peak
             self._weighted_bytes = self._decayed(now)
             self._decayed_at = now
         self._weighted_bytes += nbytes
         self.total += nbytes
-
-    @property
-    def peak(self) -> float:
-        return max(self._peak, self._weighted_bytes / self.time_constant_s)
 
     def rate(self, now: float) -> float:
         return self._decayed(now) / self.time_constant_s
@@ -332,7 +326,6 @@ class Contact:
             "way": route_type_of(self.endpoint),
             "why": self.route_explanation,
             "rtt_s": self.rtt.smoothed if self.rtt.smoothed >= 0 else None,
-            "rtt_min_s": self.rtt.minimum if self.rtt.smoothed >= 0 else None,
             "clock": self.clock,
             "heard_s_ago": now - self.last_seen if self.last_seen > -math.inf else None,
             "reason": self.reason,
@@ -340,8 +333,6 @@ class Contact:
             "tried": {address: error.reason for address, error in self.dialing.errors.items()},
             "sent_bytes_per_s": self.sent.rate(now),
             "received_bytes_per_s": self.received.rate(now),
-            "sent_peak_bytes_per_s": self.sent.peak,
-            "received_peak_bytes_per_s": self.received.peak,
             "sent_bytes": self.sent.total,
             "received_bytes": self.received.total,
         }

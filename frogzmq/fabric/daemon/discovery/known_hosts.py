@@ -260,12 +260,10 @@ class KnownHostsSync:
         Returns the reply for the joining machine.
         """
         me = self.driver.core.me
-        if peer_id_of(identity.key) != identity.peer or identity.key == me.key:
-            if identity.key == me.key:
-                text = "the invite token was created on this same machine"
-            else:
-                text = "the joining machine's key does not match its peer id"
-            return Refuse(code="ConfigError", text=text)
+        if identity.key == me.key:
+            return Refuse(code="ConfigError", text="the invite token was created on this same machine")
+        if peer_id_of(identity.key) != identity.peer:
+            return Refuse(code="ConfigError", text="the joining machine's key does not match its peer id")
         try:
             with self.file.edit() as contents:
                 invite = next((invite for invite in contents.invites if invite.key == invite_key), None)

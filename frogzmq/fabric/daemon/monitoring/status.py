@@ -60,7 +60,6 @@ def transport_stats(transport: Transport) -> dict[str, Any]:
                 "encrypted": link.encrypted,
                 "up": bool(link.up),
                 "peers": [peer for peer, other in transport.attached.items() if other is link],
-                "messages_sent": link.messages_out,
                 "bytes_sent": link.bytes_out - link.lane_set.saved_bytes,
                 **(
                     {"bulk": transport.aes_sender.link_status(link.endpoint)}

@@ -54,8 +54,7 @@ class CallServer:
         return self._core.peers.is_up(peer)
 
     def name_of(self, peer: PeerId) -> str:
-        identity = self._core.peers.identity_of(peer)
-        return identity.name if identity is not None and identity.name else peer
+        return self._core.peers.name_of(peer) or peer
 
     def other_protocol(self, peer: PeerId) -> int | None:
         return self._core.peers.other_protocol(peer)

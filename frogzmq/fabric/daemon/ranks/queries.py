@@ -24,17 +24,12 @@ class QueryServer:
 
     def _group(self, conn: RankConnection, query: GroupQuery) -> None:
         group = self._core.groups.get(GroupId(bytes.fromhex(query.gid)))
-        gone: set[int] = set()
         error, lost_rank = "", None
-        if group is not None:
-            gone = {
-                *group.departed_ranks,
-                *(rank for host in group.failed_hosts for rank in group.hosts[host].ranks),
-            }
-            if (failure := group.first_failure) is not None:
-                error = limits.clip(failure.text, limits.EXPLAIN_CHARS)
-                lost_rank = failure.loss.rank if failure.loss else None
-        answer = GroupAnswer(req=query.req, gone=sorted(gone), error=error, lost_rank=lost_rank)
+        if group is not None and (failure := group.first_failure) is not None:
+            error = limits.clip(failure.text, limits.EXPLAIN_CHARS)
+            lost_rank = failure.loss.rank if failure.loss else None
+        gone = [] if group is None else group.gone_ranks
+        answer = GroupAnswer(req=query.req, gone=gone, error=error, lost_rank=lost_rank)
         self._ranks.send_json(conn, answer)
 
     def _process(self, conn: RankConnection, query: ProcessQuery) -> None:

@@ -349,7 +349,7 @@ class RankServer:
             Ready: self._on_ready,
             Consumed: lambda rank, request: feed(events.RankConsumed(rank.gid, rank.rank, request.seq)),
             ConsumedWithDigest: lambda rank, request: feed(
-                events.RankResultHashed(rank.gid, rank.rank, request.seq, request.root)
+                events.RankConsumed(rank.gid, rank.rank, request.seq, request.root)
             ),
             IntranodeDone: lambda rank, request: self.buffers.collect_inputs(rank.gid, request.seq),
             Explain: self._on_explain,

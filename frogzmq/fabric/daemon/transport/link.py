@@ -140,7 +140,7 @@ class Link:
         self.watch_lane: SocketCallback = lambda sock: None
         self.bidirectional = self._has_extra_lanes = False
         self.failure: LinkFailure | None = None  # why the link is down
-        self.messages_out = self.bytes_out = 0
+        self.bytes_out = 0
         self._context = context
         self._credentials = credentials
         self._num_lanes = num_lanes
@@ -305,7 +305,6 @@ class ReturnLink:
     num_lanes: int
     encrypted: bool
     up: bool = True
-    messages_out: int = 0
     bytes_out: int = 0
     lane_set: LaneSet = field(default_factory=lambda: LaneSet(""))
     """The peer's lanes on which at least one message has been received."""

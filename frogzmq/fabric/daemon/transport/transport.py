@@ -340,7 +340,6 @@ class Transport:
                 return self._send(link, head, payload, bulk=bulk)
             self.frames.sink(LinkDown(link.endpoint, "the peer's inbound connection was closed"))
             return False
-        link.messages_out += 1
         link.bytes_out += len(head) + (0 if payload is None else len(payload))
         return True
 
@@ -416,7 +415,6 @@ class Transport:
         if self.scheduler.put(
             link.lane_set, header[:2], head, payload, now, cost, build_frames, background=background
         ):
-            link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
             return True
         is_admitted = not width and self.aes_sender.admit(link.endpoint, head, plaintext=True)
@@ -458,7 +456,6 @@ class Transport:
     def _send_to_aes_port(self, link: AnyLink, chunk: AesChunk) -> bool:
         if not self.aes_sender.send(link.endpoint, chunk):
             return False
-        link.messages_out += 1
         link.bytes_out += len(chunk.head) + len(chunk.payload)
         return True
 

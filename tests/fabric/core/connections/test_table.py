@@ -12,7 +12,6 @@ from support.simulation.invariants import check_table
 from support.simulation.peernet import Network, identity
 
 from frogzmq.base.types import PeerId
-from frogzmq.errors import ConfigError
 from frogzmq.fabric.core.connections.contact import RateMeter, RttEstimate
 from frogzmq.fabric.core.connections.table import PeerTable
 from frogzmq.fabric.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
@@ -617,21 +616,13 @@ def test_rate_meter_converges_and_decays():
     assert meter.total == 2_000_000
 
 
-def test_rate_meter_is_accurate_for_many_small_chunks_and_keeps_its_peak():
+def test_rate_meter_is_accurate_for_many_small_chunks():
     meter = RateMeter()
     for tick in range(40_000):
         meter.add(50, tick * 0.0005)
     assert meter.rate(20.0) == pytest.approx(100_000, rel=0.01)
-    assert meter.peak == pytest.approx(100_000, rel=0.01)
     meter.add(50, 60.0)
     assert meter.rate(60.0) == pytest.approx(25, rel=0.01)
-    assert meter.peak == pytest.approx(100_000, rel=0.01)
-
-
-@pytest.mark.parametrize(("name", "value"), [("window", 0), ("slow_after_s", 99.0), ("probe_timeout_s", 3.0)])
-def test_invalid_setting_raises_an_error_that_names_it(name, value):
-    with pytest.raises(ConfigError, match=name):
-        dataclasses.replace(CoreSettings(), **{name: value})
 
 
 # ------------------------------------------------------------------- several tables
