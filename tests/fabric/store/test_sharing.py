@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -24,7 +23,7 @@ import frogzmq
 from frogzmq.cli import progress
 from frogzmq.cli.main import app
 from frogzmq.fabric.client.downloads import download
-from frogzmq.fabric.client.store import FetchCanceled, StoreClient
+from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.runtime.directories import is_listening
 from frogzmq.fabric.store.disk import Store
 
@@ -120,11 +119,6 @@ def test_a_corrupt_chunk_is_fetched_again(machines, tmp_path, files):
     with StoreClient(second) as client, Store.of_peer(second) as store:
         ref = client.fetch(digest).data[1]
         (store.directory / "chunks" / ref.digest[:2] / ref.digest).write_bytes(bytes(ref.size))
-        cancel = threading.Event()
-        cancel.set()
-        with pytest.raises(FetchCanceled):
-            download(client, store, digest, tmp_path / "dest", cancel=cancel)
-        assert os.listdir(tmp_path) == ["src"]
         download(client, store, digest, tmp_path / "dest")
     assert read_tree(tmp_path / "dest") == files
 

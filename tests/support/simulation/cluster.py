@@ -536,9 +536,7 @@ class Cluster:
         if data is not None:
             data = self.read(rank, seq, data)
             if self.options.keeps_receipts:
-                result_event = events.RankResultHashed(
-                    gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8))
-                )
+                result_event = events.RankConsumed(gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8)))
                 peer.schedule(self.consume_s, lambda: peer.event(result_event))
             elif len(data) > INLINE_BYTES:
                 peer.schedule(self.consume_s, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
