@@ -248,7 +248,7 @@ def test_an_unrestorable_state_is_reported_before_the_first_step(mode: str, capl
     with pytest.raises(ConfigError, match="frozen=True is not allowed"):
         create(make_model(), frozen=True)
     counter = Counter()
-    assert create(make_model(), frozen=counter)._state.read()["frozen"] == {"count": 1}
+    assert create(make_model(), counter=counter)._state.read()["counter"] == {"count": 1}
     assert vars(counter) == {"key": "count"}  # the check leaves no trace
     assert not caplog.text
     model = make_model()

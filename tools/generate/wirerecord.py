@@ -45,10 +45,15 @@ NOT_MESSAGES = (
     "fabric.config",
     "fleet.install.*",
     "fabric.keys.known_hosts",
+    "fabric.runtime.last_failure",
+    "fabric.store.settings",
+    "fleet.remote.environments",
+    "fleet.remote.huggingface",
     "fleet.remote.*.records",
     "fleet.remote.launcher.history",
     "fleet.remote.worker.queue.*",
     "fleet.remote.worker.settings",
+    "integrations.adapter_record",
     "workbench.*",
 )
 # All of their data classes, enums and constants are part of the protocol.
@@ -81,7 +86,7 @@ ADVICE = """\
 Processes with the old and the new format cannot work together. Either undo the change, or:
 1. Raise PROTOCOL in frogzmq/fabric/wire/messages/__init__.py, and its copy in frogzmq/wire/messages/.
 2. Run wirerecord.py, wirevectors.py and wiredoc.py in tools/generate/ with python.
-3. Add the new protocol to CHANGELOG.md and to the table of formats in docs/development/compatibility.md.
+3. Add the new protocol to CHANGELOG.md.
 If nothing that is sent has changed, as after renaming a class, edit tests/fabric/wire/record.txt by hand."""
 
 

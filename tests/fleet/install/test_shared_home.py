@@ -23,7 +23,7 @@ WORKER = systemd.WORKER_UNIT_NAME
 def home(monkeypatch, tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
     monkeypatch.setattr(systemd, "_run", lambda *command: "yes")
-    monkeypatch.setattr(service, "_start_with_worker", lambda runtime: None)
+    monkeypatch.setattr(service, "_start_with_worker", lambda: None)
     monkeypatch.setattr(service, "_run_worker", lambda: print(os.environ.get(GPUS, "all")))
     with mock.patch.dict(os.environ, HOME=str(home), XDG_RUNTIME_DIR=str(home), clear=True):
         yield home
