@@ -76,7 +76,7 @@ def formats():
     package = Path(frogzmq.__file__).parent
     found = {}
     for path in package.rglob("*.py"):
-        if "StoredFormat(" in path.read_text("utf-8"):
+        if "StoredFormat" in path.read_text("utf-8"):
             module = importlib.import_module(".".join(path.relative_to(package.parent).with_suffix("").parts))
             for value in vars(module).values():
                 candidates = value.values() if isinstance(value, dict) else [value]

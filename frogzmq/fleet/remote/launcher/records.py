@@ -13,17 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Literal, NamedTuple, TypeVar, cast
 
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict
 
-from frogzmq.base.files import (
-    describe_os_error,
-    explain_os_errors,
-    file_version,
-    locked_directory,
-)
+from frogzmq.base.files import describe_os_error, explain_os_errors, locked_directory
 from frogzmq.base.platform import files
 from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError, DeadlineExceeded
@@ -176,13 +171,21 @@ DeliveryKind = Literal["output", "others"]  #: A job's results, or its other fil
 RecordT = TypeVar("RecordT", bound=_Record)
 
 
-_LAUNCH = StoredFormat(LaunchRecord, "record of a launch")
-_PROJECT = StoredFormat(ProjectRecord, "record of a launch's project")
-_ROOT = StoredFormat(RootRecord, "record of a working directory")
-_RETURNED = StoredFormat(ReturnedRecord, "record of returned files")
-_AWAITED = StoredFormat(AwaitedRecord, "record of awaited results")
-_DELIVERY = StoredFormat(DeliveryRecord, "record of delivered results")
-_PINS = StoredFormat(_Pins, "record of pinned launches")
+class _Format(StoredFormat[RecordT]):
+    """Returns records that callers must not change, because a command reads the large ones several times."""
+
+    def parse(self, data: bytes, source: Path | str) -> RecordT:
+        return cast(RecordT, _parse_once(self, data, source))
+
+
+_parse_once = lru_cache(maxsize=8)(StoredFormat.parse)
+_LAUNCH = _Format(LaunchRecord, "record of a launch")
+_PROJECT = _Format(ProjectRecord, "record of a launch's project")
+_ROOT = _Format(RootRecord, "record of a working directory")
+_RETURNED = _Format(ReturnedRecord, "record of returned files")
+_AWAITED = _Format(AwaitedRecord, "record of awaited results")
+_DELIVERY = _Format(DeliveryRecord, "record of delivered results")
+_PINS = _Format(_Pins, "record of pinned launches")
 
 
 class Records:
@@ -333,14 +336,12 @@ class Records:
             self._write("pins", _PINS, _Pins(launches=kept))
 
     def _read(self, name: str, stored: StoredFormat[RecordT]) -> RecordT | None:
-        path = self._directory / f"{name}.json"
-        return cast("RecordT | None", _read_version(stored, path, file_version(path)))
+        return stored.read(self._directory / f"{name}.json")
 
     def _write(self, name: str, stored: StoredFormat[RecordT], record: RecordT) -> None:
         with explain_os_errors(f"Cannot store the launch record in {self._directory}", self._directory):
             files.make_private_dir(self._directory)
         stored.write(self._directory / f"{name}.json", record)
-        _read_version.cache_clear()  # the new file can have the same inode, time and size
         self._prune(kind=name.partition("-")[0])
 
     def _prune(self, kind: str) -> None:
@@ -351,12 +352,6 @@ class Records:
             paths = sorted(self._directory.glob(f"{kind}-*.json"), key=lambda path: path.stat().st_mtime_ns)
             for path in paths[:-MAX_RECORDS]:
                 files.remove(path)
-
-
-@lru_cache(maxsize=8)
-def _read_version(stored: StoredFormat[Any], path: Path, version: object) -> object:
-    """Return a record that callers must not change. A command reads the large ones several times."""
-    return stored.read(path)
 
 
 def _name_for(kind: str, directory: Path) -> str:
