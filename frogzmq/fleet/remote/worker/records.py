@@ -116,7 +116,9 @@ class JobRecord(BaseModel):
 
 
 _JOB = StoredFormat(
-    JobRecord, "record of a worker's job", remedy="The job is left out, and its files stay beside that file."
+    JobRecord,
+    "record of a worker's job",
+    remedy="Install that release, or copy the job's results from that directory.",
 )
 
 

@@ -62,6 +62,7 @@ class Storage:
                 loaded.append((record, path))
             elif JobRecord.exists(path):  # it is damaged or of another release, and may have results
                 self.past.add(path.name)
+                context.announce("warning", f"The job in {path} is left out. Its record is unreadable.")
             else:  # now, because its instruction may arrive again
                 remove_tree(path)
         for record, path in sorted(loaded, key=lambda pair: pair[0].accepted_at):

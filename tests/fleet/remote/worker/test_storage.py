@@ -136,6 +136,7 @@ def test_a_job_with_an_unreadable_record_is_kept_and_does_not_run_again(world, m
     spec = run_job(world, machine)
     (machine.job_dir(spec) / "job.json").write_text("{")
     machine.restart()
+    assert any(kind == "warning" and str(machine.job_dir(spec)) in text for kind, text in machine.events)
     machine.clean()
     with pytest.raises(ConfigError, match="has already ended"):
         world.launch(machine, spec)
