@@ -13,6 +13,7 @@ from frogzmq.fabric.config import as_range
 from frogzmq.fabric.wire.limits import TEAM_MEMBERS
 from frogzmq.fabric.wire.runs import RunChoice
 from frogzmq.fleet.local import launcher, scripts
+from frogzmq.fleet.local.spec import LaunchSpec
 from frogzmq.fleet.remote.unused_gpus import hide_unusable_gpus
 from frogzmq.integrations.programs.hooks import Hooks
 
@@ -48,7 +49,7 @@ def run_locally(
         raise ConfigError(
             f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
         )
-    spec = launcher.LaunchSpec(
+    spec = LaunchSpec(
         command,
         fit_name(job.name or name),
         min_nodes,

@@ -15,9 +15,9 @@ import secrets
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import FrameType
@@ -61,6 +61,7 @@ from frogzmq.fleet.local.processes import (
 )
 from frogzmq.fleet.local.queries import JobGroups, member_pids, peer_snapshot
 from frogzmq.fleet.local.scripts import resolve_command
+from frogzmq.fleet.local.spec import LaunchSpec
 from frogzmq.fleet.local.stragglers import Straggler, describe_stragglers, local_wait_shares
 from frogzmq.fleet.local.trainings import Trainings, default_seed
 from frogzmq.integrations.programs.cooperation import ALONE_FILE
@@ -81,45 +82,6 @@ FAILURE_KEY = "failed"
 STOP_KEY = "stop"  # is set when any launcher receives a terminating signal
 KILL_KEY = "kill"  # is set after a second Ctrl-C
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
-
-
-@dataclass(frozen=True, slots=True)
-class LaunchSpec:
-    """The job to launch: ``command`` on ``nproc`` ranks on each of ``nnodes`` machines.
-
-    ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
-    rendezvous. ``max_nodes`` is None unless the job is elastic. ``nnodes`` is then the minimum, and
-    each process that crashes is restarted up to ``max_restarts`` times while its team is running. With
-    ``for_worker``, the output is a worker's log, and the launching machine announces the start and the end.
-    ``hooks`` is empty, or the encoded ``Hooks`` of an unedited program. A worker passes ``launch_id``, which
-    is the same on all machines, the ``recipe`` of the files that were shipped, ``output`` and ``sweep_line``.
-    """
-
-    command: Sequence[str]
-    job: str
-    nnodes: int
-    nproc: int
-    node_rank: int
-    timeout_s: float
-    max_nodes: int | None = None
-    max_restarts: int = 0
-    for_worker: bool = False
-    hooks: str = ""
-    choice: str = RunChoice.DEFAULT
-    launch_id: str = ""
-    recipe: Mapping[str, str] = field(default_factory=dict)
-    chosen_name: str = ""  #: The value of a local ``--job``.
-    output: str = ""
-    sweep_line: int = 0
-
-    @property
-    def typed_command(self) -> Sequence[str]:
-        """The script or the module, and its arguments."""
-        return self.command[2:] if self.command[1] == "-m" else self.command[1:]
-
-    @property
-    def has_other_workers(self) -> bool:
-        return self.for_worker and (self.max_nodes or self.nnodes) > 1
 
 
 def launch(spec: LaunchSpec) -> int:

@@ -7,7 +7,6 @@ import time
 from collections import deque
 from collections.abc import Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from frogzmq.base.platform import signals
 from frogzmq.errors import DeadlineExceeded, FrogError
@@ -17,12 +16,10 @@ from frogzmq.fleet.commands import EXIT_INTERRUPTED
 from frogzmq.fleet.local import processes, restarts
 from frogzmq.fleet.local.output import print_status
 from frogzmq.fleet.local.queries import member_pids, peer_snapshot, read_teams
+from frogzmq.fleet.local.spec import LaunchSpec
 from frogzmq.fleet.local.trainings import Trainings
 from frogzmq.integrations.programs.hooks import HOOKS_VARIABLE
 from frogzmq.integrations.programs.refusals import EXIT_REFUSED
-
-if TYPE_CHECKING:
-    from frogzmq.fleet.local.launcher import LaunchSpec
 
 LEFTOVER_TIMEOUT_S = 30.0  # a killed process can be stuck in a driver
 PEER_TIMEOUT_S = 30.0  # a peer that is silent for this long counts as gone

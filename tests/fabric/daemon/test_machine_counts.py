@@ -78,6 +78,7 @@ def test_enrollment_beyond_the_limit_replaces_only_a_machine_that_is_gone(
 ):
     monkeypatch.setattr(limits, "HOSTS", 3)
     network.core.peers.is_up_or_connecting = lambda peer: int(peer, 16) not in gone
+    network.core.membership.members.is_live = lambda peer: False
     enrollment = Enrollment(network, Mock(directory="", hosts=[]), Mock(), print)
     for number in range(count):
         enrollment._admit(Introduction(who=identity(number, f"m{number}"), port=0, others=[]))

@@ -14,8 +14,9 @@ from support.team.fake_members import FakeMember, connected_peers
 
 from frogzmq.fabric.wire.messages.heartbeats import Status, TeamPhase
 from frogzmq.fleet.local import restarts
-from frogzmq.fleet.local.launcher import LaunchSpec, launch
+from frogzmq.fleet.local.launcher import launch
 from frogzmq.fleet.local.queries import needs_other_machines
+from frogzmq.fleet.local.spec import LaunchSpec
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,8 @@ from pathlib import Path
 from frogzmq.base.platform import children, terminal
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment, job_files_dir
 from frogzmq.fleet.commands import exit_on_error, report_unknown_variables
-from frogzmq.fleet.local.launcher import LaunchSpec, launch
+from frogzmq.fleet.local.launcher import launch
+from frogzmq.fleet.local.spec import LaunchSpec
 from frogzmq.fleet.remote.unused_gpus import hide_unusable_gpus
 from frogzmq.fleet.remote.worker.processes import kill_job_processes
 
