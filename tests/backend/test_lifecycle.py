@@ -14,6 +14,7 @@ import torch.distributed as dist
 from support.ranks.spawned import ROOT, Ranks, run_ranks
 
 import frogzmq
+from frogzmq.pickles import OLD_MODULES
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 Machines = Callable[[int], list[Path]]
@@ -169,8 +170,9 @@ def test_torch_autoloads_only_the_registration_of_the_backend() -> None:
         is_registered, *modules = result.stdout.split()
         assert is_registered == want, variables
         # Every program that imports torch pays for these modules.
-        assert set(modules) <= {
+        assert set(modules) - OLD_MODULES.keys() <= {  # those are empty stand-ins
             "frogzmq",
+            "frogzmq.pickles",
             "frogzmq.errors",
             "frogzmq.backend",
             "frogzmq.backend.lone_ranks",

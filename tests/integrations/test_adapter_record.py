@@ -171,4 +171,4 @@ def test_a_record_of_other_weights_is_ignored_and_a_damaged_one_is_refused(tmp_p
     assert json.loads((tmp_path / "merged" / "config.json").read_text())["max_position_embeddings"] != 77
 
     edit_json(tmp_path / "adapter" / RECORD_FILE, format=2)
-    assert "Upgrade frogzmq, or delete" in run("merge", tmp_path / "adapter", tmp_path / "again", code=2)
+    assert "a newer release of frogzmq" in run("merge", tmp_path / "adapter", tmp_path / "again", code=2)

@@ -23,7 +23,7 @@ def test_no_tensor_is_created_on_the_default_device() -> None:
     calls = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in (ROOT / "frogzmq").rglob("*.py")
-        if "workbench" not in path.relative_to(ROOT).parts
+        if not {"workbench", "device_checks"} & set(path.relative_to(ROOT).parts)  # they own their process
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Attribute)

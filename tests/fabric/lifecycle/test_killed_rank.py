@@ -34,16 +34,19 @@ def between_ops(me: NumpyRank) -> tuple[str, str]:
 
 
 def during_an_op(me: NumpyRank, nbytes: int) -> tuple[str, str]:
+    from frogzmq.fabric.wire.local import Assembler
+    from frogzmq.fabric.wire.messages.collectives import Post
+
     group = me.join()
     me.barrier(group)
     data = np.ones(nbytes // 4, np.float32)
     if me.rank == 1:
         # Stop after the first 4 MiB are submitted, so that the others reduce only part of the tensor.
-        send = me.client.connection.send
+        send, assembler = me.client.connection.send, Assembler()
 
         def send_and_stop_after_post(datagram: bytes) -> None:
             send(datagram)
-            if datagram[0] == 4:  # POST
+            if isinstance(assembler.feed(datagram), Post):
                 me.report("posted")
                 me.pause()
 

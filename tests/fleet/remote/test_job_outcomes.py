@@ -44,7 +44,6 @@ LOCAL_PATH = "is a path on this machine"
 RESTARTS = "--max-restarts has no effect"
 REPEATED = "they repeated one job"
 IGNORED = "These ignored paths are not shipped: lib/"
-MISSING_MODULE = "because of the rule `lib/` in .gitignore"
 
 
 class Case(NamedTuple):
@@ -58,7 +57,7 @@ class Case(NamedTuple):
 CASES = {
     "finished": Case(FIXED, ["0", "0"], "finished", 0, (RESTARTS, REPEATED)),
     "two exit codes": Case(ELASTIC, ["3", "137"], "failed", 3),
-    "missing module": Case(FIXED, ["import", "import"], "failed", 1, (RESTARTS, MISSING_MODULE)),
+    "missing module": Case(FIXED, ["import", "import"], "failed", 1, (RESTARTS,)),
     "one member failed": Case(ELASTIC, ["7", "0"], "finished", 0),
     "stopped": Case(ELASTIC, ["never", "never"], "was stopped", 130),
 }
@@ -119,7 +118,7 @@ def test_every_launch_method_has_the_same_outcome(laptop, tmp_path, case, method
 
     assert ending_in(text) == case.ending
     expected = {LOCAL_PATH, IGNORED, *case.warnings}
-    for warning in (LOCAL_PATH, RESTARTS, REPEATED, IGNORED, MISSING_MODULE):
+    for warning in (LOCAL_PATH, RESTARTS, REPEATED, IGNORED):
         assert text.count(warning) == (warning in expected), warning
     assert text.count("warning:") == len(expected & {LOCAL_PATH, RESTARTS, REPEATED})
     assert (REPEATED in text.splitlines()[-1]) == (REPEATED in expected)

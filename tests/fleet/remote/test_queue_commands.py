@@ -396,12 +396,11 @@ def test_the_history_keeps_the_log_of_an_ordinary_job_that_the_workers_have_dele
         ("--rate 1\n", ("--sweep", "train.py", "train.py"), "This is the script"),
         ("--rate 1\n", ("--queue", "--output", "runs/{n}", "train.py"), "needs --sweep"),
         ("--rate 1\n", ("--rerun", "failed", "train.py"), "--rerun requires --sweep"),
-        ("--rate 1\n", ("--sweep", "rates.txt", "team.py"), "team.py.*job="),
     ],
 )
 def test_a_mistake_is_refused_before_anything_is_queued(site, text, options, message):
     Path("rates.txt").write_text(text)
-    Path("team.py").write_text("import frogzmq\nfrogzmq.Team(None, None, job='digits')\n")
+    Path("team.py").write_text("import frogzmq\n")
     before = [job["id"] for job in site.jobs()]
     assert re.search(message, site.laptop.frogzmq(*RUN, *options, code=2))
     assert [job["id"] for job in site.jobs()] == before

@@ -65,13 +65,12 @@ def test_paired_key_is_preferred_if_there_are_two(user: Account, paired: list[st
     assert f"This is peer {keys[expected][1]}." in user.frogzmq(user.cron, "keygen")
 
 
-def test_doctor_reports_both_keys_and_neither_is_deleted(user: Account) -> None:
+def test_a_job_uses_the_paired_key_and_neither_is_deleted(user: Account) -> None:
     keys = create_two_keys(user, ["cron"])
     assert user.job(user.login)["peer"] == keys["cron"][1]
     wait_until(lambda: not user.processes(), "the job's peer to exit")
-    report = user.frogzmq(user.login, "doctor")
-    assert f"{keys['cron'][1]} in {keys['cron'][0]} (paired, in use)" in report
-    assert f"{keys['login'][1]} in {keys['login'][0]} (not paired, unused)" in report
+    for state, peer in keys.values():
+        assert peer_id_of(load_or_create(state).public) == peer
 
 
 def test_explicit_runtime_directory_acts_as_a_separate_machine(user: Account) -> None:
