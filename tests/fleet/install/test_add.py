@@ -167,7 +167,8 @@ def test_a_worker_older_than_the_previous_release_is_refused_until_it_has_stoppe
     pip_install(laptop, wheel)
 
     assert "older than 0.13.0" in frogzmq(laptop, "upgrade", "--on", "all", code=1)
-    ws1.run("systemctl", "--user", "stop", "frogzmq-worker")
+    worker_of(ws1).terminate()
+    wait_until(lambda: worker_of(ws1) is None, "the worker to exit")
     assert "Upgraded from 0.11.0" in frogzmq(laptop, "add", "ws1")
 
     frogzmq(ws1, "worker", "resume")
