@@ -217,7 +217,7 @@ WITHOUT_INSTALLATION = [
         },
         output="output",
         options="--share datasets/coco",
-        failure=Failure(["`/datasets/*` in .gitignore, line 2", "--share datasets/coco"]),
+        failure=Failure(["not shipped: datasets/coco/", "No such file or directory"]),
     ),
     Project(
         "transformers-examples",
@@ -306,7 +306,7 @@ WITHOUT_INSTALLATION = [
         {".gitignore": STANDARD_IGNORES, "lib/roi_data/__init__.py": "", "lib/roi_data/layer.py": ""},
         options="--share lib",
         runs=1,
-        failure=Failure(["`lib/` in .gitignore, line 5", "--share lib"]),
+        failure=Failure(["not shipped: lib/", "ModuleNotFoundError"]),
     ),
     Project(
         "pix2pix-with-ignored-data-package",
@@ -319,7 +319,7 @@ WITHOUT_INSTALLATION = [
         output="checkpoints",
         options="--share data",
         edit={"data/aligned.py": "VALUE = 2"},
-        failure=Failure(["`data/` in .gitignore, line 1", "--share data"]),
+        failure=Failure(["not shipped: data/", "ModuleNotFoundError"]),
     ),
     Project(
         "deepspeed-examples",
