@@ -107,6 +107,23 @@ def test_damaged_checkpoints_do_not_evict_a_new_one(tmp_path: Path) -> None:
     assert Checkpoint(tmp_path).load().value == "new"
 
 
+def test_a_checkpoint_of_a_newer_release_keeps_its_chunks(tmp_path: Path) -> None:
+    for step in (1, 2):
+        Checkpoint(tmp_path).save(snapshot(step))
+    newest = tmp_path / "step-000000000002.json"
+    readable = newest.read_text()
+    newest.write_text(readable.replace("{", '{"unknown": 1, ', 1))
+    checkpoint = Checkpoint(tmp_path)
+    assert checkpoint.load().position.step == 1
+    for step in (3, 4, 5):
+        checkpoint.save(snapshot(step))
+    assert steps_in(tmp_path, "damaged") == [2]
+    for path in tmp_path.glob("step-*.json"):
+        path.unlink()
+    newest.write_text(readable)
+    assert Checkpoint(tmp_path).load().value["w"] == 2
+
+
 def test_metadata_does_not_change_the_digest() -> None:
     state = {"model": {"w": torch.ones(2)}, "scale": np.arange(3)}
     metadata = {METADATA_KEY: {"settings": {"probe": torch.zeros(4)}}}
@@ -334,10 +351,11 @@ def test_file_locks_are_optional(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(platform_files, "lock_for_process", failing(code))
     checkpoint = Checkpoint(tmp_path)
     assert checkpoint.load() is None
-    being_saved, abandoned = (tmp_path / "chunks" / (digit * 64) for digit in "ab")
-    being_saved.touch()  # by another process
+    other = snapshot(9).manifest  # another machine is saving it
+    (tmp_path / "aaaaaaaa-aaaaaaaa.pending").write_text(other.model_dump_json())
+    being_saved, abandoned = (tmp_path / "chunks" / name for name in (other.tensors[0].chunks[0], "b" * 64))
+    being_saved.touch()
     abandoned.touch()
-    os.utime(abandoned, (0, 0))
     for step in (1, 2, 3):
         checkpoint.save(snapshot(step))
     assert Checkpoint(tmp_path).load().position.step == 3

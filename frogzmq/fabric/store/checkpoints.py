@@ -6,7 +6,7 @@
 ``set-aside/N/``        an earlier run, with its own manifests and chunks (see ``runs``)
 ``_run-*.lock``         held by each member that is using the directory
 ``step-N.finishing``    an empty file, until the leader's code after the loop has succeeded
-``step-N.damaged``      a manifest that could not be loaded
+``step-N.damaged``      a manifest that could not be loaded; its chunks stay as long as it does
 ``HOST-RANDOM.pending`` a copy of the manifest that a process is saving
 ``lock``                serializes the processes that share the directory
 ``_sweep_line``         the line of a sweep that owns the directory, if any (see ``checkpoint_owner``)
@@ -230,8 +230,7 @@ class CheckpointFiles:
                 existing = self._read_manifests()
                 # Another process may have replaced a damaged manifest since it was loaded.
                 damaged = [old for old in existing if existing[old] == self._damaged.get(old)]
-                intact = _parse(existing[old] for old in existing if old not in damaged)
-                check(intact)
+                check(_parse(existing[old] for old in existing if old not in damaged))
                 try:
                     with self._pending(text, exclusive):
                         self._store_all(chunks)
@@ -244,14 +243,13 @@ class CheckpointFiles:
                         self._supersede_after(path)
                     files.sync_directory(self.directory)
                 except Exception:
-                    if exclusive:
-                        with suppress(OSError, ConfigError):  # free the space that the partial save took
-                            self._prune_chunks(None)
+                    with suppress(OSError, ConfigError):  # free the space that the partial save took
+                        self._prune_chunks()
                     raise
                 self._verified = set(chunks)
                 self._last_step = step
                 self._prune_manifests(path)
-                self._prune_chunks(None if exclusive else _digests(intact))
+                self._prune_chunks()
         except OSError as error:
             raise self._cannot("store", error) from None
 
@@ -357,16 +355,13 @@ class CheckpointFiles:
         for path in self._pending_paths():
             with _unless_deleted():
                 texts.append(path.read_bytes())
-        for suffix in (".json", ".superseded", PREVIOUS_SUFFIX):
+        for suffix in (".json", ".superseded", ".damaged", PREVIOUS_SUFFIX):
             texts += self._read_manifests(suffix).values()
-        return _digests(_parse(texts))
+        # The texts are not parsed, because one that this release cannot read needs its chunks too.
+        return {digest for text in texts for digest in _CHUNK_NAME.findall(text.decode(errors="replace"))}
 
-    def _prune_chunks(self, previously_used: set[str] | None) -> None:
-        """Delete the chunks that no manifest names.
-
-        Without a file lock, such a chunk may belong to the unfinished save of an earlier release, which has
-        no pending manifest. Pass ``previously_used`` then. Any other chunk is deleted only once it is old.
-        """
+    def _prune_chunks(self) -> None:
+        """Delete the chunks that no manifest names."""
         paths = list(self._chunk_directory.iterdir())  # first, so that the chunks of later saves are left out
         needed = self._needed_chunks()
         renamed = []
@@ -375,10 +370,8 @@ class CheckpointFiles:
                 renamed.append(path)
             elif _CHUNK_NAME.fullmatch(path.name) and path.name not in needed:
                 with _unless_deleted():
-                    is_safe = previously_used is None or path.name in previously_used
-                    if is_safe or time.time() - path.stat().st_mtime > DISK_TIMEOUT_S:
-                        renamed.append(path.with_suffix(f".{os.urandom(4).hex()}"))
-                        files.replace(path, renamed[-1])
+                    renamed.append(path.with_suffix(f".{os.urandom(4).hex()}"))
+                    files.replace(path, renamed[-1])
         needed = self._needed_chunks()
         for path in renamed:
             with _unless_deleted():
