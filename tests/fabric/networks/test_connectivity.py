@@ -180,6 +180,7 @@ def test_stored_content_travels_through_a_relay_and_over_return_links(net: Net, 
     with Fleet(tmp_path) as fleet:
         peers = start_peers(fleet, net, {"home0": "", "home1": "", "public": ""})
         pair_with_public_machine(net, peers)
+        relayed = []
         for source, receiver in ((2, 0), (0, 2), (0, 1)):
             path = tmp_path / f"from{source}to{receiver}"
             path.write_bytes(os.urandom(5_000_000))
@@ -189,7 +190,9 @@ def test_stored_content_travels_through_a_relay_and_over_return_links(net: Net, 
                 client.refresh()
             with StoreClient(peers[receiver].runtime_dir) as client:
                 assert client.fetch(manifest.digest) == manifest
-        assert 5_000_000 < peers[2].peek()["fabric"]["relayed_bytes"] < 7_000_000
+            relayed.append(peers[2].peek()["fabric"]["relayed_bytes"])
+        assert relayed[1] < 1_000_000  # less than a chunk
+        assert relayed[2] > 5_000_000  # it has no upper bound, because a late chunk is requested again
 
 
 @pytest.mark.soak
