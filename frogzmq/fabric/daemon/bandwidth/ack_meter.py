@@ -21,14 +21,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, NamedTuple, TypeAlias
 
-from frogzmq.fabric.daemon.bandwidth.measurement import (
-    BULK_BYTES,
-    MIN_PROGRESS_BYTES,
-    SATURATED_DELAY_S,
-    Sample,
-)
+from frogzmq.fabric.daemon.bandwidth.measurement import SATURATED_DELAY_S, Sample
 from frogzmq.fabric.daemon.bandwidth.meter import (
-    LAN_RTT_S,
     MIN_BUSY_FRACTION,
     RECENT_RECEIVER_S,
     SAMPLE_INTERVAL_S,
@@ -127,7 +121,6 @@ class AckMeter(Meter):
         self._unmarked_bytes: Counter[str] = Counter()  # sent since the last sample
         self._scheduled: set[str] = set()  # machines with chunks in the scheduler at the last sample
         self._valid_from = -math.inf  # Intervals that start earlier were disturbed by an outage.
-        self._received_at: dict[str, float] = {}  # the last evaluated interval in which a machine got chunks
 
     # ------------------------------------------------------------------------------ streams and marks
     def open_stream(self, stream: StreamId, host: str, *, is_control: bool) -> None:
@@ -294,15 +287,13 @@ class AckMeter(Meter):
     def _update_acked_bytes(self, elapsed_s: float) -> None:
         """Estimate the bytes that arrived during the last sample, including those of incomplete chunks."""
         self.acked_bytes = dict(self._unmarked_bytes)
-        totals, self._unmarked_bytes = self._unmarked_bytes, Counter()
+        self.total_acked_bytes.update(self._unmarked_bytes)
+        self._unmarked_bytes.clear()
         for stream in self._streams.values():
             estimate = min(int(stream.rate * elapsed_s), stream.recent_bytes + stream.pending_bytes)
             self.acked_bytes[stream.host] = self.acked_bytes.get(stream.host, 0) + estimate
-            totals[stream.host] += stream.recent_bytes
+            self.total_acked_bytes[stream.host] += stream.recent_bytes
             stream.recent_bytes = 0
-        self.total_acked_bytes |= {
-            host: self.total_acked_bytes.get(host, 0) + totals[host] for host in self.acked_bytes
-        }
 
     def _evaluate(self, interval: _Interval) -> float | None:
         """Decide like ``UplinkMeter`` whether the uplink was the bottleneck, and add the sample."""
@@ -315,18 +306,8 @@ class AckMeter(Meter):
         }
         backlogged = busy | interval.scheduled
         delays = {host: delay_s for host, delay_s in interval.delays.items() if host in backlogged}
-        # If a remote machine gets data with less delay than another, the queue is not the uplink's.
-        undelayed_s = min(SATURATED_DELAY_S, max(delays.values(), default=0.0) - SATURATED_DELAY_S)
-        for host, nbytes in interval.acked_bytes.items():
-            is_undelayed = (
-                interval.delays.get(host, math.inf) < undelayed_s and self.rtt_s.get(host, 0.0) >= LAN_RTT_S
-            )
-            if nbytes >= BULK_BYTES or (nbytes >= MIN_PROGRESS_BYTES and is_undelayed):
-                self._received_at[host] = interval.end
-        self._received_at = {
-            host: at for host, at in self._received_at.items() if interval.end - at < RECENT_RECEIVER_S
-        }
-        recent = self._received_at.keys() - self.site_hosts
+        longest_delay_s = max(delays.values(), default=0.0)
+        recent = self._recent_receivers(interval.end, interval.acked_bytes, interval.delays, longest_delay_s)
         is_queued = bool(busy) and all(
             interval.delays.get(host, 0.0) >= SATURATED_DELAY_S for host in recent | busy
         )

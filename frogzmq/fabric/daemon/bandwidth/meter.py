@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple, TypeAlias
 
@@ -83,12 +84,13 @@ class Meter(ABC):
         self.site_hosts: frozenset[str] = frozenset()
         self._estimator = RateEstimator()
         self._has_new_connections = False
+        self._received_at: dict[str, float] = {}  # see ``_recent_receivers``
 
         # State as of the last sample
         self.sampled_at = 0.0
         # bytes that each machine acknowledged since the previous sample
         self.acked_bytes: dict[str, int] = {}
-        self.total_acked_bytes: dict[str, int] = {}  # bytes that each machine acknowledged over all samples
+        self.total_acked_bytes: Counter[str] = Counter()  # the same over all samples
         self.queue_delay_s: dict[str, float] = {}  # queueing delay in seconds, for machines with a backlog
         # How long data was in flight to each machine that had a backlog, if the system reports it. Unlike a
         # measurement of the uplink, this reveals the bandwidth even if every transfer is short.
@@ -129,6 +131,25 @@ class Meter(ABC):
         }
         sample = sample._replace(acked_bytes=acked_bytes, queue_delay_s=delays)
         return self._estimator.add(sample, is_lan=self._is_lan_traffic(acked_bytes))
+
+    def _recent_receivers(
+        self, now: float, acked_bytes: dict[str, int], delays: dict[str, float], longest_delay_s: float
+    ) -> set[str]:
+        """Record a sample's receivers. Return the machines that must have a backlog if the uplink is full.
+
+        Those have recently received chunks, or any data without delay while a backlog for another machine was
+        delayed by ``longest_delay_s``. A queue on this machine's uplink would delay the data for all of them,
+        so that queue must be on the other machine's link. The undelayed data proves that this uplink has
+        spare capacity, unless it stayed on the LAN.
+        """
+        undelayed_s = min(SATURATED_DELAY_S, longest_delay_s - SATURATED_DELAY_S)
+        for machine, nbytes in acked_bytes.items():
+            is_remote = self.rtt_s.get(machine, 0.0) >= LAN_RTT_S
+            is_undelayed = is_remote and delays.get(machine, math.inf) < undelayed_s
+            if nbytes >= BULK_BYTES or (nbytes >= MIN_PROGRESS_BYTES and is_undelayed):
+                self._received_at[machine] = now
+        recent = {machine for machine, at in self._received_at.items() if now - at < RECENT_RECEIVER_S}
+        return recent - self.site_hosts
 
     def _is_lan_traffic(self, acked_bytes: dict[str, int]) -> bool:
         receivers = [host for host, nbytes in acked_bytes.items() if nbytes >= BULK_BYTES]
@@ -176,8 +197,6 @@ class UplinkMeter(Meter):
         super().__init__()
         self.fd_by_tag: dict[int, int] = {}  # lane tag (see ``FIRST_TAG``) -> file descriptor
         self._acked_without_backlog = 0  # see ``Sample``
-        # when a machine last received chunks, or received data without delay (see ``_bypassing``)
-        self._sent_at: dict[str, float] = {}
         # Machines whose queueing delay indicates saturation. Empty unless that is true of every machine that
         # recently received chunks.
         self._queued = set[str]()
@@ -244,17 +263,10 @@ class UplinkMeter(Meter):
                 self.deadline = next_sample_at
             if busy_us >= MIN_BUSY_FRACTION * elapsed_s * 1e6 and old.unsent_bytes and new.unsent_bytes:
                 backlogged.add(machine)
-        self.total_acked_bytes |= {
-            machine: nbytes + self.total_acked_bytes.get(machine, 0)
-            for machine, nbytes in self.acked_bytes.items()
-        }
-        self._sent_at |= {
-            machine: now for machine, nbytes in self.acked_bytes.items() if nbytes >= BULK_BYTES
-        }
-        self._sent_at |= dict.fromkeys(self._bypassing(delays), now)
-        recent = {machine for machine, at in self._sent_at.items() if now - at < RECENT_RECEIVER_S}
+        self.total_acked_bytes.update(self.acked_bytes)
+        longest_delay_s = max(self.queue_delay_s.values(), default=0.0)
+        recent = self._recent_receivers(now, self.acked_bytes, delays, longest_delay_s)
         queued = {machine for machine, queue_s in self.queue_delay_s.items() if queue_s >= SATURATED_DELAY_S}
-        recent -= self.site_hosts
         queued -= self.site_hosts
         backlogged -= self.site_hosts
         self._queued_samples = {machine: self._queued_samples.get(machine, 0) + 1 for machine in queued}
@@ -269,22 +281,6 @@ class UplinkMeter(Meter):
             return SAMPLE_INTERVAL_S
         interval_s = LAN_INTERVAL_PER_CONNECTION_S * len(self._connections)
         return min(max(interval_s, SAMPLE_INTERVAL_S), MAX_SAMPLE_INTERVAL_S)
-
-    def _bypassing(self, delays: dict[str, float]) -> list[str]:
-        """Return the machines whose data arrived without delay while data for another machine was queued.
-
-        A queue on this machine's uplink would delay the data for all machines. The queue must therefore be on
-        the delayed machine's downlink, or on its uplink, where it delays acknowledgments. The returned
-        machines prove that this uplink has spare capacity, however little they received. Machines on the LAN
-        are excluded, because traffic to them does not use the uplink.
-        """
-        longest = max(self.queue_delay_s.values(), default=0.0)
-        return [
-            machine
-            for machine, delay in delays.items()
-            if delay < min(SATURATED_DELAY_S, longest - SATURATED_DELAY_S)
-            and self.rtt_s[machine] >= LAN_RTT_S
-        ]
 
     @property
     def known_lanes(self) -> Container[int]:
