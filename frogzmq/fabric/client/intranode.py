@@ -13,7 +13,7 @@ therefore passes through the CPU caches once on the way in and once on the way o
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import TypeAlias
@@ -28,7 +28,7 @@ from frogzmq.fabric.core.plan.model import COMBINING_KINDS, Machine, Plan
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.memory import shared_buffer
 from frogzmq.fabric.memory.client import Bytes
-from frogzmq.fabric.memory.op_buffers import reduce_small, reduce_sources
+from frogzmq.fabric.memory.op_buffers import reduce_small, reduce_sources, result_runs
 from frogzmq.fabric.memory.shared_buffer import (
     ABSENT,
     CHUNK_BYTES,
@@ -99,51 +99,31 @@ class WaitBudget:
             self._min_budget_s = BRIEF_WAIT_S
 
 
-def compute_small_results(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
-    """Compute the result of a small single-machine op for each rank in ``readers``.
+def compute_small_result(plan: Plan, inputs: Sequence[Bytes], rank: int) -> bytes:
+    """Compute one rank's result of a small single-machine op from the inputs of all ranks.
 
-    ``inputs`` maps ranks to their contributions. The results are bitwise identical to the peer's.
-
-    Raises:
-        KeyError: A contribution is missing.
+    The result is bitwise identical to the peer's.
     """
     if not plan.result_nbytes(0):
-        return [b""] * len(readers)
+        return b""
     if plan.descriptor.kind not in COMBINING_KINDS:
-        return _compute_moved_results(plan, inputs, readers)
-    contributions = [inputs[rank] for rank in plan.hosts[0].ranks]
+        runs = result_runs(plan, rank)
+        return b"".join(inputs[source][start:stop].tobytes() for source, start, stop in runs)
     if not plan.ring_chunks:  # the result has the same layout as a contribution, so reduce it in one call
-        result = reduce_small(plan, contributions)
+        result = reduce_small(plan, inputs)
     else:
         out = np.empty(plan.result_nbytes(0), np.uint8)
         for piece in range(plan.num_pieces):
             start, stop = plan.bounds(piece)
-            sources = [
-                (contributions[part], plan.part_spans[part][span]) for part, span in plan.sources(piece)
-            ]
+            sources = [(inputs[part], plan.part_spans[part][span]) for part, span in plan.sources(piece)]
             reduce_sources(
                 plan, out[start:stop], [source[span.start : span.stop] for source, span in sources]
             )
         result = out.tobytes()
     if plan.layout is None:
-        return [result] * len(readers)
-    intervals = plan.layout.intervals
-    return [result[intervals[rank].start : intervals[rank].stop] for rank in readers]
-
-
-def _compute_moved_results(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
-    """Compute the results of an op that only moves data and does not reduce it."""
-    assert plan.layout is not None
-    pieces = plan.layout.pieces
-    results = {}
-    for interval in map(plan.layout.intervals.__getitem__, readers):
-        if interval not in results:
-            rows = pieces[interval.first_piece : interval.stop_piece]
-            spans = [(plan.parts[row.part].ranks[0], plan.part_spans[row.part][row.span]) for row in rows]
-            results[interval] = b"".join(
-                inputs[rank][s.start : s.stop].tobytes() for rank, s in spans if rank in inputs
-            )
-    return [results[plan.layout.intervals[rank]] for rank in readers]
+        return result
+    interval = plan.layout.intervals[rank]
+    return result[interval.start : interval.stop]
 
 
 def shard_kernel(plan: Plan) -> PartKernel:
@@ -457,7 +437,7 @@ class IntranodeOps:
                 with np.errstate(all="ignore"):
                     info.kernel(sinks[0], inputs)
             else:
-                (result,) = compute_small_results(info.plan, dict(enumerate(inputs)), (self._rank,))
+                result = compute_small_result(info.plan, inputs, self._rank)
                 op.committed = True
                 if result:
                     op.put(np.frombuffer(result, np.uint8))

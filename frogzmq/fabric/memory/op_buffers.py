@@ -172,24 +172,10 @@ class OpBuffers:
             and len(plan.parts) <= RESULT_EXTENTS
         )
 
-    def runs(self, rank: int) -> list[tuple[int, int, int]]:
-        """Return a local rank's result as a list of (source rank, start, stop) ranges of contributions."""
-        plan = self.plan
-        runs = list[tuple[int, int, int]]()
-        assert plan.layout is not None
-        interval = plan.layout.intervals[rank]
-        for row in plan.layout.pieces[interval.first_piece : interval.stop_piece]:
-            source_rank = plan.parts[row.part].ranks[0]
-            span = plan.part_spans[row.part][row.span]
-            if runs and runs[-1][0] == source_rank and runs[-1][2] == span.start:
-                runs[-1] = (source_rank, runs[-1][1], span.stop)
-            elif span.stop > span.start:
-                runs.append((source_rank, span.start, span.stop))
-        return runs
-
     def read(self, rank: int) -> Bytes:
         """Assemble a local rank's result of a mapped op. Raises ``LookupError`` if an input is missing."""
-        pieces = [self.inputs[source_rank][start:stop] for source_rank, start, stop in self.runs(rank)]
+        runs = result_runs(self.plan, rank)
+        pieces = [self.inputs[source_rank][start:stop] for source_rank, start, stop in runs]
         return np.concatenate(pieces) if pieces else EMPTY
 
     # -------------------------------------------------------------- arithmetic
@@ -368,6 +354,21 @@ class OpBuffers:
 def _can_map_inputs(plan: Plan) -> bool:
     is_in_arena = min(plan.part_nbytes) > INLINE_BYTES
     return plan.descriptor.kind == OpKind.ALL_GATHER and is_in_arena and len(plan.parts) <= RESULT_EXTENTS
+
+
+def result_runs(plan: Plan, rank: int) -> list[tuple[int, int, int]]:
+    """Return a rank's result of an op that only moves data, as (source rank, start, stop) input ranges."""
+    runs = list[tuple[int, int, int]]()
+    assert plan.layout is not None
+    interval = plan.layout.intervals[rank]
+    for row in plan.layout.pieces[interval.first_piece : interval.stop_piece]:
+        source_rank = plan.parts[row.part].ranks[0]
+        span = plan.part_spans[row.part][row.span]
+        if runs and runs[-1][0] == source_rank and runs[-1][2] == span.start:
+            runs[-1] = (source_rank, runs[-1][1], span.stop)
+        elif span.stop > span.start:
+            runs.append((source_rank, span.start, span.stop))
+    return runs
 
 
 def reduce_sources(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
@@ -646,7 +647,8 @@ class DataPlane:
                 return ResultLocation(op.read(rank).tobytes(), 0, 0, total)
             runs = op.mapped_runs.get(rank)
             if runs is None:
-                runs = op.mapped_runs[rank] = tuple(self._locate(op, run) for run in op.runs(rank))
+                runs = tuple(self._locate(op, run) for run in result_runs(op.plan, rank))
+                op.mapped_runs[rank] = runs
             return ResultLocation(None, 0, 0, total, runs)
         if total and op.plan.num_pieces == 1 and (Role.RESULT, 0, 0) not in op.ready_chunks:
             # The driver is executing a batch of the core's effects, and the reduction failed earlier in it.
