@@ -161,11 +161,11 @@ class Peer:
         self._queries = QueryServer(ranks)
         self._path_check = PathCheck(network)
         self._calls = CallServer(network)
-        self._guests = Guests(network, ranks)
+        self._guests = Guests(network)
         self._cleanups.append(self._guests.close)
         self._disk = StoreDisk(driver, network.workers, store_settings)
         self._cleanups.append(self._disk.close)
-        self._transfers = StoreTransfers(network, ranks, self._disk)
+        self._transfers = StoreTransfers(network, self._disk)
         self._recovery = DirectoryRecovery(self._claim, ranks, network.transport.sockets)
         self._cleanups.append(self._recovery.close)
 

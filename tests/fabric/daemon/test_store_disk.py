@@ -101,12 +101,12 @@ def test_failed_refresh_is_answered_and_the_next_one_finds_the_entries(peer):
 
 
 def test_fetch_whose_manifest_is_gone_ends_with_the_reason(peer):
-    ranks, connection = Mock(), Mock()
-    transfers = StoreTransfers(MagicMock(), ranks, peer.disk)
+    connection = Mock()
+    transfers = StoreTransfers(MagicMock(), peer.disk)
     transfers.requests[FetchContent](
         connection, FetchContent(content=DIGEST, sources=[], stall_timeout_s=60.0)
     )
     peer.finish_task()
-    receiver, done = ranks.send_json.call_args.args
-    assert (receiver, done.code) == (connection, "ContentNotFound")
+    (done,) = connection.send_json.call_args.args
+    assert done.code == "ContentNotFound"
     assert DIGEST[:12] in done.text

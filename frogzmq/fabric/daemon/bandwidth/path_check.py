@@ -182,7 +182,6 @@ class PathCheck:
         ``way`` in the outbound report is the type of route that the other peer uses, such as "relayed".
         """
         run = self._measurements.pop(nonce)
-        if run.conn.open:
-            run.conn.send_json(
-                PathCheckReply(report={"there": run.outbound_report, "back": run.inbound.report()})
-            )
+        run.conn.send_json(
+            PathCheckReply(report={"there": run.outbound_report, "back": run.inbound.report()})
+        )

@@ -15,7 +15,7 @@ from itertools import count
 from frogzmq.fabric.core.connections.authorization import Grantor, Source
 from frogzmq.fabric.core.connections.partners import GRACE_S
 from frogzmq.fabric.daemon.discovery.enrollment import Enrollment
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RequestHandlers
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.keys.keys import is_genuine
 from frogzmq.fabric.wire import limits
@@ -42,11 +42,10 @@ class _Admission:
 class Guests:
     """A ``PeriodicTask`` that runs the enrollments, and ends the admissions that no process needs."""
 
-    def __init__(self, network: PeerNetwork, ranks: RankServer) -> None:
+    def __init__(self, network: PeerNetwork) -> None:
         self.deadline = math.inf
         self._network = network
         self._driver = network.driver
-        self._ranks = ranks
         self._admissions: dict[tuple[str, int], _Admission] = {}  # by the request, as JSON, and pid
         self._numbers = count()
         self.requests: RequestHandlers = {AdmitMachines: self._admit, Enroll: self.enroll}
@@ -83,7 +82,7 @@ class Guests:
         admission.notes = [*admission.notes[1 - MAX_NOTES :], text]
         log.warning("%s", text)
         for conn in filter(None, admission.holders):
-            self._ranks.send_json(conn, JobNote(text=limits.clip(text)))
+            conn.send_json(JobNote(text=limits.clip(text)))
 
     def on_disconnect(self, conn: RankConnection) -> None:
         for admission in self._admissions.values():

@@ -168,7 +168,7 @@ class MessageServer:
         if message is not None:
             message.requested = True
             member = message.member
-            self.ranks.send(member, local.encode(MessageBytesRequest(member.handle, key.number, key.dst)))
+            member.conn.send(local.encode(MessageBytesRequest(member.handle, key.number, key.dst)))
 
     def _deliver(self, effect: effects.DeliverMessage) -> None:
         key = effect.key
@@ -187,7 +187,7 @@ class MessageServer:
             datagram = local.encode(
                 MessageArrived(member.handle, n, flags, key.src, seg, off, effect.ready_bytes, size)
             )
-        self.ranks.send(member, datagram)
+        member.conn.send(datagram)
 
     def _close(self, effect: effects.CloseMessage) -> None:
         key = effect.key
@@ -204,7 +204,6 @@ class MessageServer:
                 member.messages.eager_inline -= 1
             self._count_inline_finished(member)
         else:
-            # The rank may be closing its connection right now, in which case a failed send does not matter.
             member.conn.send(local.encode(MessageDone(member.handle, key.number, key.dst)))
 
     def _count_inline_finished(self, member: GroupMembership) -> None:
@@ -227,4 +226,4 @@ class MessageServer:
         if member is not None:
             text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
             failed = MessageFailed(handle=member.handle, n=n, dst=dst, code=effect.code, text=text)
-            self.ranks.send_json(member.conn, failed)
+            member.conn.send_json(failed)

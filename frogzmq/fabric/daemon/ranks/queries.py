@@ -29,16 +29,15 @@ class QueryServer:
             error = limits.clip(failure.text, limits.EXPLAIN_CHARS)
             lost_rank = failure.loss.rank if failure.loss else None
         gone = [] if group is None else group.gone_ranks
-        answer = GroupAnswer(req=query.req, gone=gone, error=error, lost_rank=lost_rank)
-        self._ranks.send_json(conn, answer)
+        conn.send_json(GroupAnswer(req=query.req, gone=gone, error=error, lost_rank=lost_rank))
 
     def _process(self, conn: RankConnection, query: ProcessQuery) -> None:
         groups = sum(len(other.members) for other in self._ranks.conns.values() if other.pid == query.pid)
-        self._ranks.send_json(conn, ProcessAnswer(req=query.req, groups=groups))
+        conn.send_json(ProcessAnswer(req=query.req, groups=groups))
 
     def _round(self, conn: RankConnection, query: RoundQuery) -> None:
         jobs = self._core.jobs
         round_ = jobs.rounds.get(query.round)
         listed = jobs.directory.participants(round_.message.job) if round_ is not None else []
         waiting = sum(participant.state == ParticipantState.WAITING for _, participant in listed)
-        self._ranks.send_json(conn, RoundAnswer(req=query.req, waiting=waiting))
+        conn.send_json(RoundAnswer(req=query.req, waiting=waiting))

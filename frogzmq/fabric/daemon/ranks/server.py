@@ -119,13 +119,23 @@ class GroupMembership:
 
 
 class RankConnection:
-    """The connection to one local process, with its bounded send queue, group memberships and leases."""
+    """The connection to one local process, with its bounded send queue, group memberships and leases.
 
-    def __init__(self, conn_id: int, sock: local_socket.Connection, poller: polling.Poller) -> None:
+    ``on_stalled`` is called for each datagram that is dropped because the process is not reading.
+    """
+
+    def __init__(
+        self,
+        conn_id: int,
+        sock: local_socket.Connection,
+        poller: polling.Poller,
+        on_stalled: Callable[[RankConnection], None],
+    ) -> None:
         self.id = ConnId(conn_id)
         self.sock = sock
         self.fd = sock.fileno()
         self._poller = poller
+        self._on_stalled = on_stalled
         self.pid, self.uid, self.is_same_user = local_socket.credentials(sock)
         self.owner = f"connection {conn_id} of process {self.pid}"
         self.handshake_done = self.is_rank = self.keeps_peer_running = self.open = False
@@ -139,7 +149,6 @@ class RankConnection:
         self.outbox: deque[bytes] = deque()
         self._outbox_bytes = 0
         self._heartbeats = HeartbeatQueue()  # not yet encoded, because the outbox is not empty
-        self._writing = False
         self.is_stalled = False  # it is not reading, and is about to be dropped
         sock.settimeout(0.0)
         poller.register(self.fd, polling.READ)
@@ -169,35 +178,35 @@ class RankConnection:
     def has_pending_input(self) -> bool:
         return polling.wait_for(self.fd, polling.READ, 0)
 
-    def send(self, datagram: bytes) -> bool:
-        """Send a datagram, or queue it if the socket is full. Return False if the process is not reading."""
+    def send(self, datagram: bytes) -> None:
+        """Send a datagram, or queue it if the socket is full."""
         if not self.open:
-            return True
+            return
         if not self.outbox:
             try:
                 self.sock.send(datagram, _SEND_FLAGS)
-                return True
+                return
             except BlockingIOError:
                 pass
             except ConnectionError:
-                return True  # the process has just exited, which `receive` will report as end of file
+                return  # the process has just exited, which `receive` will report as end of file
             except OSError:
-                return False
+                self._on_stalled(self)
+                return
         if self._outbox_bytes + len(datagram) > MAX_OUTBOX_BYTES + len(self.members) * OUTBOX_BYTES_PER_GROUP:
-            return False
+            self._on_stalled(self)
+            return
+        if not self.outbox:
+            self._poller.modify(self.fd, polling.READ | polling.WRITE)
         self.outbox.append(datagram)
         self._outbox_bytes += len(datagram)
-        if not self._writing:
-            self._writing = True
-            self._poller.modify(self.fd, polling.READ | polling.WRITE)
-        return True
 
-    def send_json(self, message: Json) -> bool:
-        """Send a JSON message. Return False if the process is not reading."""
+    def send_json(self, message: Json) -> None:
         if self.outbox and isinstance(message, HeartbeatReceived):
             self._heartbeats.put(message)
-            return True
-        return all([self.send(datagram) for datagram in local.encode_json(message)])
+            return
+        for datagram in local.encode_json(message):
+            self.send(datagram)
 
     def flush(self) -> None:
         while self.outbox:
@@ -212,8 +221,7 @@ class RankConnection:
         self._outbox_bytes = 0
         while not self.outbox and (heartbeat := self._heartbeats.pop()) is not None:
             self.send_json(heartbeat)
-        if self._writing and not self.outbox:
-            self._writing = False
+        if not self.outbox:
             self._poller.modify(self.fd, polling.READ)
 
     def close(self) -> None:
@@ -413,7 +421,7 @@ class RankServer:
             except OSError:  # no connection is pending, or no descriptor is free, which the next call handles
                 return
             self._last_conn_id += 1
-            conn = RankConnection(self._last_conn_id, sock, self._poller)
+            conn = RankConnection(self._last_conn_id, sock, self._poller, self._disconnect_stalled)
             if not (conn.is_same_user or conn.uid == 0) or len(self.conns) >= MAX_CONNECTIONS:
                 self.stats.strangers += 1
                 log.warning(
@@ -791,17 +799,9 @@ class RankServer:
         member.conn.send_json(ExplainReply(handle=member.handle, seq=seq, text=text, past=past))
 
     # ---------------------------------------------------------------------- replies
-    def send(self, member: GroupMembership, datagram: bytes) -> None:
-        if not member.conn.send(datagram):
-            self._disconnect_stalled(member.conn)
-
-    def send_json(self, conn: RankConnection, message: Json) -> None:
-        if not conn.send_json(message):
-            self._disconnect_stalled(conn)
-
     def _disconnect_stalled(self, conn: RankConnection) -> None:
         self.stats.drops += 1
-        if conn.open and not conn.is_stalled:
+        if not conn.is_stalled:
             log.warning("Disconnecting process %d, because it is not reading its socket.", conn.pid)
             # Only shut the socket down. The connection is dropped at end of file or in `run`, not during an
             # effect.
@@ -812,7 +812,7 @@ class RankServer:
 
     def fail(self, member: GroupMembership, seq: int, code: str, text: str) -> None:
         text = limits.clip(text, limits.EXPLAIN_CHARS)
-        self.send_json(member.conn, Failed(handle=member.handle, seq=seq, code=code, text=text))
+        member.conn.send_json(Failed(handle=member.handle, seq=seq, code=code, text=text))
 
     def deliver(self, effect: effects.Deliver) -> None:
         """Notify a rank that more of an op's result is available. A small result is sent inline."""
@@ -848,7 +848,7 @@ class RankServer:
                 datagram = local.encode(Result(member.handle, seq, flags, 0, 0, total, total, inline))
             else:
                 return
-        self.send(member, datagram)
+        member.conn.send(datagram)
 
     def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None:
         """Unpin the inputs that an op no longer needs, and notify the ranks that are still connected."""
@@ -857,8 +857,7 @@ class RankServer:
             if entry is not None:
                 member, extent = entry
                 self.arena.unpin(extent)
-                if member.conn.open:
-                    self.send(member, local.encode(Freed(member.handle, seq)))
+                member.conn.send(local.encode(Freed(member.handle, seq)))
 
     def forget(self, gid: GroupId) -> None:
         self.buffers.close(gid)
@@ -868,29 +867,29 @@ class RankServer:
         if member is not None:
             member.joined = True
             member.buffer = self.buffers.open(effect.gid)
-            self.send_json(member.conn, LocalJoined(handle=member.handle))
+            member.conn.send_json(LocalJoined(handle=member.handle))
 
     def _notify_sites(self, effect: effects.NotifySites) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             message = LocalSites(handle=member.handle, seq=effect.seq, sites=list(effect.sites))
-            self.send_json(member.conn, message)
+            member.conn.send_json(message)
 
     def _send_note(self, effect: effects.SendNotice) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
-            self.send_json(member.conn, LocalNote(handle=member.handle, text=text))
+            member.conn.send_json(LocalNote(handle=member.handle, text=text))
 
     def _notify_verified(self, effect: effects.NotifyVerified) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
-            self.send(member, local.encode(LocalVerified(member.handle, effect.seq)))
+            member.conn.send(local.encode(LocalVerified(member.handle, effect.seq)))
 
     def _send_to_process(self, effect: effects.SendToProcess) -> None:
         conn = self._job_conns.get(effect.conn)
         if conn is not None:
-            self.send_json(conn, effect.message)
+            conn.send_json(effect.message)
 
     def _fail(self, effect: effects.Fail) -> None:
         member = self.members.get((effect.gid, effect.rank))

@@ -14,7 +14,7 @@ from frogzmq.errors import FrogError, WireError
 from frogzmq.fabric.core import effects, events
 from frogzmq.fabric.daemon.bandwidth.scheduler import BACKGROUND_SEQ
 from frogzmq.fabric.daemon.driver import EffectHandlers
-from frogzmq.fabric.daemon.ranks.server import RankConnection, RankServer, RequestHandlers
+from frogzmq.fabric.daemon.ranks.server import RankConnection, RequestHandlers
 from frogzmq.fabric.daemon.store.disk import StoreDisk
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.daemon.workers import STORE_PRIORITY
@@ -48,11 +48,10 @@ def _group_id(peer: PeerId, digest: str) -> GroupId:
 class StoreTransfers:
     """Moves the store's chunks between the disk, local processes and other machines."""
 
-    def __init__(self, network: PeerNetwork, ranks: RankServer, disk: StoreDisk) -> None:
+    def __init__(self, network: PeerNetwork, disk: StoreDisk) -> None:
         self._network = network
         self._driver = driver = network.driver
         self._core = driver.core
-        self._ranks = ranks
         self._disk = disk
         self._transfers: dict[ConnId, _Transfer] = {}
         self._serials = count(1)
@@ -91,7 +90,7 @@ class StoreTransfers:
         authorization = self._core.authorization
 
         def refresh(_: object = None) -> None:
-            self._disk.refresh(lambda: self._ranks.send_json(conn, store.StoreRefreshed()))
+            self._disk.refresh(lambda: conn.send_json(store.StoreRefreshed()))
 
         def share(chunks: tuple[ChunkRef, ...], present: set[str]) -> None:
             authorization.share(conn.pid, present)
@@ -108,7 +107,7 @@ class StoreTransfers:
         for peer in [*(peer for peer in records if peer != core.id), core.id]:
             holdings = records[peer].holdings if peer in records else []
             page = store.CatalogPage(peer=peer, name=core.store_links.name(peer), holdings=holdings)
-            self._ranks.send_json(conn, page)
+            conn.send_json(page)
 
     def _on_fetch_content(self, conn: RankConnection, message: store.FetchContent) -> None:
         self._open(conn)
@@ -131,7 +130,7 @@ class StoreTransfers:
 
         def fail(error: FrogError) -> None:
             done = store.FetchDone(code=type(error).__name__, text=limits.clip(str(error)), senders=[])
-            self._ranks.send_json(conn, done)
+            conn.send_json(done)
 
         self._disk.list_chunks(message.content, start, fail)
 
@@ -165,7 +164,7 @@ class StoreTransfers:
             raise WireError("The offer has more chunks than a manifest can list.")
         if message.last:
             digests, transfer.offered = transfer.offered, None
-            self._ranks.send_json(conn, store.OfferAccepted())
+            conn.send_json(store.OfferAccepted())
             self._driver.feed(events.ContentOffered(conn.id, message.content, digests, conn.pid))
 
     def _on_fragment(self, conn: RankConnection, fragment: store.OfferedFragment) -> None:
@@ -195,7 +194,7 @@ class StoreTransfers:
         transfer = self._transfers.get(effect.conn)
         # A process that is not reading needs no further progress reports.
         if transfer and not (transfer.conn.outbox and isinstance(effect.message, store.FetchProgress)):
-            self._ranks.send_json(transfer.conn, effect.message)
+            transfer.conn.send_json(effect.message)
 
     # --------------------------------------------------------------- other machines
     def _send(self, effect: effects.SendStoreChunk) -> None:

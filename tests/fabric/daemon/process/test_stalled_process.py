@@ -11,6 +11,7 @@ from support.running.waiting import wait_until
 
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.fabric.wire.messages.groups import LocalJoined
+from frogzmq.fabric.wire.messages.monitoring import Peek
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
@@ -24,7 +25,8 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
 MAX_OPS = 1000  # their results exceed the buffers of either implementation
 
 
-def test_only_the_stalled_process_is_disconnected(user: Account) -> None:
+@pytest.mark.parametrize("unread", ["results", "snapshots"])
+def test_only_the_stalled_process_is_disconnected(user: Account, unread: str) -> None:
     peer = user.python(user.login, "-c", PEER_WITH_SMALL_OUTBOX)
     wait_until(lambda: accepts(user.login_runtime), "the peer to listen")
     path = user.login_runtime / "peer.sock"
@@ -33,7 +35,10 @@ def test_only_the_stalled_process_is_disconnected(user: Account) -> None:
         stalled.expect(LocalJoined)
         with suppress(ConnectionError):
             for seq in range(1, MAX_OPS):
-                stalled.post(seq, SUM, bytes(4 * COUNT))
+                if unread == "results":
+                    stalled.post(seq, SUM, bytes(4 * COUNT))
+                else:
+                    stalled.send_json(Peek())
         wait_until(lambda: len(observer.peek()["processes"]) == 1, "the stalled process to be disconnected")
     peer.terminate()
     assert user.finish(peer).count("because it is not reading its socket") == 1

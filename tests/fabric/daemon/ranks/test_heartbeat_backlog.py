@@ -50,12 +50,12 @@ def test_the_queue_is_bounded(count: int) -> None:
 def test_a_process_with_a_full_socket_gets_the_newest_heartbeats(tmp_path: Path) -> None:
     theirs, ours = connected_pair(tmp_path)
     with closing(polling.create_poller()) as poller, closing(theirs):
-        conn = RankConnection(1, ours, poller)
+        conn = RankConnection(1, ours, poller, lambda _: pytest.fail("A heartbeat was dropped."))
         while not conn.outbox:
             conn.send_json(heartbeat(0, 1))
         for serial in range(1, 101):
             for member in (1, 2):
-                assert conn.send_json(heartbeat(member, serial))
+                conn.send_json(heartbeat(member, serial))
         assembler = local.Assembler(local.FROM_PEER)
         received = []
         while len(received) < 2:

@@ -262,7 +262,7 @@ def test_oversized_lease_is_refused_with_the_requested_size(fleet: Fleet) -> Non
 def test_client_that_never_reads_does_not_block_the_others(fleet: Fleet) -> None:
     peer = fleet.start()
     stalled = peer.local()
-    for _ in range(20_000):
+    for _ in range(2_000):  # The replies fill its socket, but not its outbox.
         try:
             stalled.sock.send(ranks.encode_json(Peek())[0], local_socket.SEND_NOW)
         except BlockingIOError:
@@ -327,8 +327,10 @@ def test_new_client_is_not_confused_with_a_process_that_exits_at_the_same_time(f
 def test_sending_to_a_closed_connection_is_not_reported_as_a_full_queue(tmp_path: Path) -> None:
     theirs, ours = connected_pair(tmp_path)
     with closing(polling.create_poller()) as poller:
-        conn = RankConnection(1, ours, poller)
+        stalled: list[RankConnection] = []
+        conn = RankConnection(1, ours, poller, stalled.append)
         theirs.close()
-        assert conn.send(b"too late")
+        conn.send(b"too late")
         conn.close()
-        assert conn.send(b"later still")
+        conn.send(b"later still")
+    assert not stalled
