@@ -12,7 +12,6 @@ from frogzmq.errors import DeadlineExceeded, FrogError, GroupBroken, PeerUnreach
 from frogzmq.fabric.client import lifecycle
 from frogzmq.fabric.client.connection import PeerConnection
 from frogzmq.fabric.client.group import GroupHandle
-from frogzmq.fabric.client.handles import PendingReply
 from frogzmq.fabric.client.intranode import IntranodeOps
 from frogzmq.fabric.client.jobs import JobCalls
 from frogzmq.fabric.client.local_connection import LocalConnection
@@ -27,7 +26,7 @@ from frogzmq.fabric.memory.client import ArenaMap, BlocksInUse, LeasePool
 from frogzmq.fabric.wire import local
 from frogzmq.fabric.wire.limits import clip
 from frogzmq.fabric.wire.messages.collectives import IntranodeDone
-from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalJoin, LocalJoined, LocalNote
+from frogzmq.fabric.wire.messages.groups import JoinGroup, LocalJoin, LocalNote
 from frogzmq.fabric.wire.messages.session import Error, LocalBye, PeerStopping
 
 logger = logging.getLogger(__name__)
@@ -87,11 +86,8 @@ class Client(PeerSession):
         self.queries = PeerQueries(self)
         self.jobs = JobCalls(self, self.queries)
         self._groups: dict[int, GroupHandle] = {}
-        self._pending_joins: dict[int, PendingReply] = {}
         self._next_handle = 1
         self._handlers |= {
-            LocalJoined: self._on_joined,
-            Failed: self._on_joined,
             LocalNote: self._on_note,
             Error: self._on_error,
             **self.jobs.handlers,
@@ -134,7 +130,6 @@ class Client(PeerSession):
             handle = self._next_handle
             self._next_handle += 1
             group = self._groups[handle] = GroupHandle(self, handle, request)
-            self._pending_joins[handle] = PendingReply()
         fields = {name: getattr(request, name) for name in JoinGroup.model_fields}
         try:
             self.connection.send_json(LocalJoin.model_construct(handle=handle, **fields))
@@ -160,15 +155,14 @@ class Client(PeerSession):
             FrogError: The peer reported another problem, such as `DuplicateIdentity` or `PeerUnreachable`.
         """
         group = offered or self.offer(request)
-        reply = self._pending_joins.get(group.handle)
-        if reply is None:
+        if group.left:
             raise GroupBroken(f"This rank left group {request.name!r} before the group had formed.")
         try:
             timeout_error = DeadlineExceeded(
                 f"Group {request.name!r} did not form within its timeout of {request.timeout_s:g} s on rank "
                 f"{request.rank}. This machine's peer did not report which ranks are missing."
             )
-            self.connection.wait_for_reply(reply, request.timeout_s + JOIN_GRACE_S, timeout_error)
+            self.connection.wait_for_reply(group.formed, request.timeout_s + JOIN_GRACE_S, timeout_error)
             buffer = shared_buffer.find(self.arena.directories, group.gid, group.size)
             if buffer is not None:
                 send = self.connection.send
@@ -182,25 +176,11 @@ class Client(PeerSession):
         except BaseException as error:
             group.leave(False, lifecycle.summarize_error(error))
             raise
-        self._pending_joins.pop(group.handle, None)
         progress.record_join(self)
         return group
 
     def leave(self, handle: int, clean: bool, reason: str) -> None:
-        """Unregister a group and notify the peer.
-
-        To leave a group, call `GroupHandle.leave()` or `GroupHandle.close()`. They call this method and also
-        fail the group's pending operations.
-
-        Args:
-            handle: The group's number on this connection (`GroupHandle.handle`).
-            clean: Whether the rank is leaving on purpose rather than because of an error.
-            reason: The explanation that the other ranks see.
-        """
         self._groups.pop(handle, None)
-        reply = self._pending_joins.pop(handle, None)
-        if reply is not None:  # another thread may be waiting for the group to form
-            reply.resolve(error=GroupBroken(reason))
         super().leave(handle, clean, reason)
 
     def groups(self) -> list[GroupHandle]:
@@ -254,17 +234,10 @@ class Client(PeerSession):
 
     # -------------------------------- message handlers (run in the thread that is reading the socket)
 
-    def _on_joined(self, message: LocalJoined | Failed) -> None:
-        reply = self._pending_joins.get(message.handle)
-        if reply is not None:
-            error = from_code(message.code, message.text) if isinstance(message, Failed) else None
-            reply.resolve(error=error)
-
     def _on_note(self, message: LocalNote) -> None:
         group = self._groups.get(message.handle)
         name = group.name if group else "?"
-        join = self._pending_joins.get(message.handle)
-        if join is not None and not join.done:  # Until a group has formed, notes only say who is missing.
+        if group and not group.formed.done:  # Until a group has formed, notes only say who is missing.
             log_routine(logger, "Group %r: %s", name, message.text)
         else:
             logger.warning("Group %r: %s", name, message.text)

@@ -22,7 +22,7 @@ from frogzmq.base.platform import forks, processes
 from frogzmq.base.types import Descriptor, OpKind
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
 from frogzmq.fabric.client.drainer import QueueDrainer
-from frogzmq.fabric.client.handles import Handle, OpHandle, copy_error
+from frogzmq.fabric.client.handles import Handle, OpHandle, PendingReply, copy_error
 from frogzmq.fabric.client.intranode import FALLBACK_TIMEOUT_S, IntranodeOps
 from frogzmq.fabric.client.lifecycle import interrupts, summarize_error
 from frogzmq.fabric.client.messages import RankMessages
@@ -45,7 +45,7 @@ from frogzmq.fabric.wire.messages.collectives import (
     Ready,
     Result,
 )
-from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalSites
+from frogzmq.fabric.wire.messages.groups import Failed, JoinGroup, LocalJoined, LocalSites
 
 logger = logging.getLogger(__name__)
 
@@ -98,6 +98,7 @@ class GroupHandle:
         timeout_s: The default timeout of an operation, in seconds.
         seq: The sequence number of the latest collective. The first one is number 1.
         messages: Sends and receives the group's point-to-point messages.
+        formed: Done once the group has formed, or has failed to.
         left: Whether this rank has left the group.
         blocks_training: Whether waiting for this group counts toward `frogzmq/waited_s` in `stats()`. False
             for groups that only background threads wait for.
@@ -136,6 +137,7 @@ class GroupHandle:
         caller has already seen the group's error."""
         # Timed-out ops by sequence number: (op, time at which the peer was asked for an explanation).
         self._explain_requests: dict[int, tuple[Handle, float]] = {}
+        self.formed = PendingReply()
         self.left = False
         self._members = {member.rank: member for member in join.members}
         self.machines = tuple(self._members[rank].who.peer for rank in sorted(self._members))
@@ -563,6 +565,8 @@ class GroupHandle:
                 self._segments.in_flight.pop(message.seq, None)
             case LocalVerified():
                 self.on_verified(message.seq)
+            case LocalJoined():
+                self.formed.resolve()
             case LocalSites():
                 self._site_changes.append(message)
             case ExplainReply():
@@ -667,6 +671,7 @@ class GroupHandle:
             for op in queued:
                 self._queue.remove(op)
             failed = [op for number, op in self._submitted.items() if number >= seq] + queued
+        self.formed.resolve(error=error)
         for op in failed:
             self.complete(op, copy_error(error))
         self.messages.fail(error)
