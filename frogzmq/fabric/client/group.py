@@ -360,7 +360,7 @@ class GroupHandle:
             self.release(op.seq)
         if client.connection.wait_for(op, time.monotonic() + timeout_s):
             return
-        explanation = client.explain(self.handle, op.seq) if self._is_known_to_peer(op) else ""
+        explanation = client.explain(self.handle, op.seq).text if self._is_known_to_peer(op) else ""
         if not op.done:
             raise op.late(timeout_s, explanation)
 
@@ -780,7 +780,7 @@ class GroupHandle:
             client.patient_until = now + CONFIRM_TIMEOUT_S
         while self._failure is None and client.connection.lost is None:
             seq = self._unconfirmed_seq  # becomes 0 once a later op has confirmed it
-            if not seq or client.is_past(self.handle, seq) or time.monotonic() >= client.patient_until:
+            if not seq or client.explain(self.handle, seq).past or time.monotonic() >= client.patient_until:
                 return
             time.sleep(interval_s)
             interval_s = min(2 * interval_s, CONFIRM_BACKOFF_S[1])

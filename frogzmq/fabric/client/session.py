@@ -97,35 +97,19 @@ class PeerSession:
         self.say(Leave(handle=handle, clean=clean, reason=limits.clip(reason)))
 
     # ---------------------------------------------------------------- queries
-    def explain(self, handle: int, seq: int, timeout_s: float = 1.0) -> str:
-        """Ask the peer what an operation is waiting for.
+    def explain(self, handle: int, seq: int, timeout_s: float = 1.0) -> ExplainReply:
+        """Ask the peer what operation ``seq`` of the group ``handle`` is waiting for.
 
-        Args:
-            handle: The group's number on this connection (`GroupHandle.handle`).
-            seq: The operation's sequence number.
-            timeout_s: How long to wait for the reply, in seconds.
-
-        Returns:
-            A human-readable explanation, or an empty string if the peer did not reply in time.
+        If the peer does not reply in time, the result has no text and says that the operation is past.
         """
-        answer = self._request_explanation(handle, seq, timeout_s)
-        return answer.text if answer is not None else ""
-
-    def is_past(self, handle: int, seq: int, timeout_s: float = 1.0) -> bool:
-        """Ask the peer whether every rank has either called a matching operation or left the group.
-
-        The arguments are those of `explain`. Returns True if the peer did not reply in time.
-        """
-        answer = self._request_explanation(handle, seq, timeout_s)
-        return answer is None or answer.past
-
-    def _request_explanation(self, handle: int, seq: int, timeout_s: float) -> ExplainReply | None:
         reply = PendingReply()
         with self.lock:
             self._pending_explains.setdefault((handle, seq), []).append(reply)
         self.connection.send(local.encode(Explain(handle, seq)))
         self.connection.wait_for(reply, time.monotonic() + timeout_s)
-        return reply.value if isinstance(reply.value, ExplainReply) else None
+        if isinstance(reply.value, ExplainReply):
+            return reply.value
+        return ExplainReply(handle=handle, seq=seq, text="", past=True)
 
     def peek(self, timeout_s: float = 5.0) -> dict[str, Any]:
         """Return a snapshot of the peer's state, including its connections, groups and counters.
