@@ -238,49 +238,6 @@ class RankConnection:
 RequestHandlers: TypeAlias = dict[type, Callable[[RankConnection, Any], None]]  # by the type of the request
 
 
-class EarlyExitTracker:
-    """Detects members of a forming group that will never join because their process has exited.
-
-    A process publishes its ranks only after it has connected to its machine's peer. So if a process is listed
-    in a group and its connection has closed, it has died, even though it never joined.
-    """
-
-    def __init__(self) -> None:
-        self._exit_reasons: dict[int, str] = {}  # by pid: why the process exited
-        # by pid: each (group, rank) that the process has yet to join
-        self._expected_joins: dict[int, set[tuple[GroupId, int]]] = {}
-
-    def on_connect(self, pid: int) -> None:
-        """Record that a process has connected, and forget any earlier process with the same pid."""
-        self._exit_reasons.pop(pid, None)
-
-    def expect_joins(self, gid: GroupId, members: Iterable[tuple[int, int]]) -> list[tuple[int, str]]:
-        """Register the local ``(rank, pid)`` members of a group that have not joined yet.
-
-        Return ``(rank, reason)`` for each one whose process has already exited.
-        """
-        dead = []
-        for rank, pid in members:
-            if pid in self._exit_reasons:
-                dead.append((rank, self._exit_reasons[pid]))
-            else:
-                self._expected_joins.setdefault(pid, set()).add((gid, rank))
-        return dead
-
-    def on_join(self, gid: GroupId, rank: int, pid: int) -> None:
-        awaited = self._expected_joins.get(pid, set())
-        awaited.discard((gid, rank))
-        if not awaited:
-            self._expected_joins.pop(pid, None)
-
-    def on_exit(self, pid: int, reason: str) -> list[tuple[GroupId, int]]:
-        """Record that a process has exited, and return each ``(group, rank)`` that it will never join."""
-        if len(self._exit_reasons) >= MAX_EXITED_PROCESSES:
-            del self._exit_reasons[next(iter(self._exit_reasons))]
-        self._exit_reasons[pid] = reason
-        return sorted(self._expected_joins.pop(pid, ()))
-
-
 @lru_cache(maxsize=256)
 def _decode_supported(encoded: bytes) -> Descriptor:
     """Decode a descriptor and check that its kind, reduce op and dtype are supported.
@@ -321,7 +278,7 @@ class RankServer:
         self._conns_by_pidfd: dict[int, RankConnection] = {}
         # connections that joined a job or used its key-value store
         self._job_conns: dict[ConnId, RankConnection] = {}
-        self._early_exits = EarlyExitTracker()
+        self._exit_reasons: dict[int, str] = {}  # by reported pid, for ``_report_lost_ranks``
         self.members: dict[tuple[GroupId, int], GroupMembership] = {}
         # By (group, op, rank): the leased arena range that holds the contribution and is pinned for the op.
         self._pinned: dict[tuple[GroupId, int, int], tuple[GroupMembership, Extent]] = {}
@@ -580,7 +537,28 @@ class RankServer:
         self.arena.reclaim(conn.owner)
         pid = conn.reported_pid
         if pid and not any(other.reported_pid == pid for other in self.conns.values()):
-            for gid, rank in self._early_exits.on_exit(pid, reason):
+            if len(self._exit_reasons) >= MAX_EXITED_PROCESSES:
+                del self._exit_reasons[next(iter(self._exit_reasons))]
+            self._exit_reasons[pid] = reason
+            for gid in list(self.core.groups):
+                self._report_lost_ranks(gid)
+
+    def _report_lost_ranks(self, gid: GroupId) -> None:
+        """Tell the core which local ranks of a forming group will never join it.
+
+        A process publishes its ranks only after it has connected to its machine's peer. So if a process is
+        listed in a group and its connection has closed, it has died, even though it never joined.
+        """
+        group = self.core.groups.get(gid)
+        if group is None or not group.is_forming:
+            return
+        me = self.core.me
+        for rank in group.hosts[group.my_host].ranks:
+            member = group.members[rank]
+            reason = self._exit_reasons.get(member.pid)
+            if member.who.instance != me.instance:  # ranks cannot move from one peer to its successor
+                reason = f"its process was connected to an earlier peer on {me.name}, which has exited"
+            if reason is not None and rank not in group.local_ranks:
                 self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
 
     def _leave_group(self, member: GroupMembership, clean: bool, reason: str) -> None:
@@ -607,7 +585,7 @@ class RankServer:
         conn.handshake_done = True
         conn.reported_pid = message.pid
         conn.versions = {"version": message.version, "torch": message.torch, "python": message.python}
-        self._early_exits.on_connect(message.pid)
+        self._exit_reasons.pop(message.pid, None)
         conn.send_json(
             session.LocalWelcome(
                 protocol=PROTOCOL,
@@ -641,7 +619,6 @@ class RankServer:
 
     def _on_join(self, conn: RankConnection, message: LocalJoin) -> None:
         gid = GroupId(bytes.fromhex(message.gid))
-        me = self.core.me
         if (
             message.handle in conn.members
             or message.handle in conn.left_handles
@@ -661,17 +638,8 @@ class RankServer:
         spans_machines = len({entry.who.peer for entry in message.members}) > 1
         member = GroupMembership(conn, message.handle, gid, message.rank, message.size, spans_machines)
         conn.members[message.handle] = self.members[gid, message.rank] = member
-        group = message.group()
-        self.driver.feed(events.RankJoined(conn.id, group, conn.pid))
-        self._early_exits.on_join(gid, message.rank, conn.reported_pid)
-        missing = [m for m in group.members if m.who.peer == me.peer and (gid, m.rank) not in self.members]
-        expected = ((m.rank, m.pid) for m in missing if m.who.instance == me.instance)
-        lost = self._early_exits.expect_joins(gid, expected)
-        # A runtime directory has one peer at a time, and ranks cannot move from one peer to its successor.
-        stale_reason = f"its process was connected to an earlier peer on {me.name}, which has exited"
-        lost += [(m.rank, stale_reason) for m in missing if m.who.instance != me.instance]
-        for rank, reason in lost:
-            self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
+        self.driver.feed(events.RankJoined(conn.id, message.group(), conn.pid))
+        self._report_lost_ranks(gid)
 
     def _on_progress(self, conn: RankConnection, message: ProgressReport) -> None:
         now = self.driver.clock()

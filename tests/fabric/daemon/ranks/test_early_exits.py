@@ -2,50 +2,81 @@
 
 from __future__ import annotations
 
-from frogzmq.base.types import GroupId
-from frogzmq.fabric.daemon.ranks.server import MAX_EXITED_PROCESSES, EarlyExitTracker
+import pytest
+from support.peers.local import Local
+from support.peers.processes import Fleet, PeerProcess
 
-A = GroupId(b"a" * 16)
-B = GroupId(b"b" * 16)
+from frogzmq.fabric.wire.messages import PROTOCOL
+from frogzmq.fabric.wire.messages.groups import Failed, LocalJoined
+from frogzmq.fabric.wire.messages.session import LocalBye, LocalHello, LocalWelcome
 
+pytestmark = pytest.mark.integration
 
-def test_exit_fails_every_rank_that_the_process_was_expected_to_join_as() -> None:
-    tracker = EarlyExitTracker()
-    tracker.on_connect(7)
-    assert tracker.expect_joins(A, [(1, 7), (2, 8)]) == []
-    assert tracker.expect_joins(B, [(0, 7)]) == []
-    assert tracker.on_exit(7, "killed") == [(A, 1), (B, 0)]
-    assert tracker.on_exit(7, "killed") == []
+A = "aa" * 16
+B = "bb" * 16
 
 
-def test_rank_that_has_joined_is_not_reported_as_an_early_exit() -> None:
-    tracker = EarlyExitTracker()
-    tracker.expect_joins(A, [(1, 7)])
-    tracker.on_join(A, 1, 7)
-    assert tracker.on_exit(7, "killed") == []
+def connect_as(peer: PeerProcess, pid: int) -> Local:
+    process = peer.local(hello=False)
+    process.send_json(LocalHello(protocol=PROTOCOL, pid=pid, version="test", torch="", python="3.11"))
+    process.expect(LocalWelcome)
+    return process
 
 
-def test_group_that_lists_an_exited_process_gets_the_exit_reason() -> None:
-    tracker = EarlyExitTracker()
-    tracker.on_connect(7)
-    tracker.on_exit(7, "killed")
-    assert tracker.expect_joins(A, [(1, 7), (2, 8)]) == [(1, "killed")]
+def end(process: Local) -> None:
+    process.send_json(LocalBye(clean=False, reason="out of coffee"))
+    process.read_until_closed()
 
 
-def test_process_that_has_never_connected_may_still_join() -> None:
-    assert EarlyExitTracker().expect_joins(A, [(1, 7)]) == []
+def wait_for_process(peer: PeerProcess, pid: int, gid: str = A) -> Local:
+    """Join a group as rank 0, with process ``pid`` as rank 1. Return once the peer has handled that."""
+    rank = peer.local()
+    rank.join(0, [rank.welcome.who] * 2, gid=gid, pid=pid)
+    rank.peek()
+    return rank
 
 
-def test_reused_pid_counts_as_a_new_process() -> None:
-    tracker = EarlyExitTracker()
-    tracker.on_exit(7, "killed")
-    tracker.on_connect(7)
-    assert tracker.expect_joins(A, [(1, 7)]) == []
+def failures(rank: Local) -> list[str]:
+    rank.peek()
+    return [message.text for message in rank.seen if isinstance(message, Failed)]
 
 
-def test_history_of_exited_processes_is_bounded() -> None:
-    tracker = EarlyExitTracker()
-    for pid in range(MAX_EXITED_PROCESSES + 10):
-        tracker.on_exit(pid, "killed")
-    assert tracker.expect_joins(A, [(1, 0)]) == []
-    assert tracker.expect_joins(A, [(1, MAX_EXITED_PROCESSES)]) == [(1, "killed")]
+def test_exit_fails_every_group_that_waits_for_the_process(fleet: Fleet) -> None:
+    peer = fleet.start()
+    process = connect_as(peer, 7)
+    first, second = wait_for_process(peer, 7, A), wait_for_process(peer, 7, B)
+    unrelated = wait_for_process(peer, 8, "cc" * 16)
+    end(process)
+    for rank in (first, second):
+        (text,) = failures(rank)
+        assert "rank 1" in text
+        assert text.endswith("left: out of coffee")
+    assert not failures(unrelated)
+
+
+def test_group_that_lists_an_exited_process_gets_the_exit_reason(fleet: Fleet) -> None:
+    peer = fleet.start()
+    end(connect_as(peer, 7))
+    (text,) = failures(wait_for_process(peer, 7))
+    assert text.endswith("left: out of coffee")
+
+
+@pytest.mark.parametrize("pid_is_reused", [False, True])
+def test_process_may_connect_and_join_after_the_others(fleet: Fleet, pid_is_reused: bool) -> None:
+    peer = fleet.start()
+    if pid_is_reused:
+        end(connect_as(peer, 7))
+        connect_as(peer, 7)
+    rank = wait_for_process(peer, 7)
+    connect_as(peer, 7).join(1, [rank.welcome.who] * 2, gid=A, pid=7)
+    rank.expect(LocalJoined)
+
+
+def test_history_of_exited_processes_is_bounded(fleet: Fleet) -> None:
+    peer = fleet.start(
+        before="from frogzmq.fabric.daemon.ranks import server\nserver.MAX_EXITED_PROCESSES = 2"
+    )
+    for pid in (7, 8, 9):
+        end(connect_as(peer, pid))
+    assert not failures(wait_for_process(peer, 7, A))
+    assert failures(wait_for_process(peer, 8, B))
