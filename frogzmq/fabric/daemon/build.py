@@ -135,7 +135,6 @@ class Peer:
             self._guests.enroll(None, request)
         self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
         self.loop = Loop(network, self.ranks, poller, tasks, state_dir / KEY_FILE)
-        self._cleanups.append(self.loop.close)
         for endpoint in seeds:
             driver.execute(core.add_seed(endpoint, clock()))
         self._recovery.run(clock())

@@ -71,8 +71,6 @@ class Loop:
         self.failed = False
         self._poller = poller
         self._key_file = key_file
-        self._wakeup = polling.create_wakeup()
-        poller.register(self._wakeup.fd, polling.READ)
         poller.register(network.workers.fd, polling.READ)
         self._exit_at = self.clock() + EPHEMERAL_STARTUP_TIMEOUT_S if ranks.ephemeral else math.inf
         self._ranks_seen = 0
@@ -90,7 +88,7 @@ class Loop:
             self.failed = failed
             self.ranks.closing = True
             self.ranks.failure = reason if failed else ""
-            self._wakeup.set()
+            self.network.workers.call_soon(lambda: None)  # wakes the loop
 
     def run(self) -> None:
         """Serve until stopped. Only ``MemoryError`` and rapidly repeating internal errors propagate."""
@@ -157,8 +155,6 @@ class Loop:
                 self.driver.process_outcomes()
             elif fd == ranks.fd:
                 accept_pending = True
-            elif fd == self._wakeup.fd:
-                self._wakeup.clear()
         # Accept last. A new connection may reuse the descriptor of one that was just closed, and this batch
         # may still contain events for the old one.
         if accept_pending:
@@ -227,7 +223,3 @@ class Loop:
             for fd, mask in self._poller.poll(0.05):
                 if fd in conns and mask & polling.WRITE:
                     conns[fd].flush()
-
-    def close(self) -> None:
-        self._poller.unregister(self._wakeup.fd)
-        self._wakeup.close()
