@@ -55,17 +55,15 @@ _DATA_ERRORS: dict[type, tuple[type[Exception], ...]] = {
 class DriverNetwork(Protocol):
     """The network interface that the driver uses. The daemon and the simulator each implement it."""
 
-    def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
+    def send_chunk(
+        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None, sparsify: Sparsifier | None
+    ) -> None:
         """Send a chunk. ``payload`` must not change until it has been sent.
 
         ``dtype`` is None for point-to-point messages between ranks. If the header has ``NO_DIGEST`` and the
-        chunk cannot be authenticated after all, this method computes the digest.
+        chunk cannot be authenticated after all, this method computes the digest. With ``sparsify``, send only
+        what it leaves of the chunk, and report that with ``PeerCore.count_sent_bytes``.
         """
-
-    def send_sparse_chunk(
-        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str, sparsify: Sparsifier
-    ) -> None:
-        """Send what ``sparsify`` leaves of a chunk, and report that with ``PeerCore.count_sent_bytes``."""
 
     def is_faster_than_hashing(self, peer: PeerId) -> bool:
         """Return whether the link to ``peer`` is known to be too fast for references to save time."""
@@ -303,15 +301,14 @@ class Driver:
         except LookupError:  # The operation failed earlier in the same list of effects.
             self.core.stats.drops += 1
             return
-        dtype = None
+        dtype = sparsify = None
         if op is not None:
             dtype = op.local_plan.plan.chunk_dtype(header.role, header.part)
-            may_omit = self._uses_references(op, effect.peer) and header.digest != NO_DIGEST
-            if may_omit and (sparsify := self.reference_sender.prepare(effect)):
-                self.network.send_sparse_chunk(effect.peer, header, payload, dtype, sparsify)
-                return
-        self.core.stats.chunk_bytes_sent += header.size
-        self.network.send_chunk(effect.peer, header, payload, dtype)
+            if self._uses_references(op, effect.peer) and header.digest != NO_DIGEST:
+                sparsify = self.reference_sender.prepare(effect)
+        if sparsify is None:
+            self.core.stats.chunk_bytes_sent += header.size
+        self.network.send_chunk(effect.peer, header, payload, dtype, sparsify)
 
     def _uses_references(self, op: effects.OpenOp, peer: PeerId) -> bool:
         if not op.local_plan.plan.allows_references:

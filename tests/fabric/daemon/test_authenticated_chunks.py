@@ -27,12 +27,12 @@ def unhashed(monkeypatch: pytest.MonkeyPatch) -> set[Role]:
     send_with_digest = SimPeer.send_chunk
     rng = random.Random(1)
 
-    def send_chunk(self, peer, header, payload, dtype):
+    def send_chunk(self, peer, header, payload, *args):
         if header.digest != NO_DIGEST:
-            return send_with_digest(self, peer, header, payload, dtype)
+            return send_with_digest(self, peer, header, payload, *args)
         roles.add(header.role)
         if rng.random() < 0.2:
-            return send_with_digest(self, peer, header._replace(digest=digest_chunk(payload)), payload, dtype)
+            return send_with_digest(self, peer, header._replace(digest=digest_chunk(payload)), payload, *args)
         other = self.cluster.peer_at(self.attached[peer])
         data = memoryview(bytes(payload))
 
@@ -101,11 +101,11 @@ def test_result_chunk_is_written_and_credited_only_after_it_has_been_verified(mo
     results = []
     send = SimPeer.send_chunk
 
-    def withhold_results(self, peer, header, payload, dtype):
+    def withhold_results(self, peer, header, payload, *args):
         if self.name == "A" and header.role == Role.RESULT:
             results.append((header, bytes(payload)))
         else:
-            send(self, peer, header, payload, dtype)
+            send(self, peer, header, payload, *args)
 
     monkeypatch.setattr(SimPeer, "send_chunk", withhold_results)
     cluster = Cluster([1, 1], settings=SETTINGS, mode=Mode.SHARD)

@@ -218,9 +218,8 @@ class StoreTransfers:
             done=0,
         )
         self._core.stats.store_bytes_sent += header.size
-        self._network.send_chunk(
-            effect.peer, header, payload, effect.dtype if effect.dtype in DTYPES else "uint8"
-        )
+        dtype = effect.dtype if effect.dtype in DTYPES else "uint8"
+        self._network.send_chunk(effect.peer, header, payload, dtype, None)
 
     def _drop(self, effect: effects.DropStoreChunks) -> None:
         for digest in effect.digests:

@@ -91,7 +91,7 @@ class ChunkSender:
         dtype: str | None,
         sparsify: Sparsifier | None = None,
     ) -> None:
-        """See ``DriverNetwork.send_chunk`` and ``send_sparse_chunk``."""
+        """See ``DriverNetwork.send_chunk``."""
         compresses = self._should_compress(peer, header)
         compression = self._prepare_compression(header, dtype) if compresses else None
         encryption = None

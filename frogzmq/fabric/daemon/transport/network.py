@@ -128,25 +128,18 @@ class PeerNetwork:
         self.driver.execute(self.core.on_version_mismatch(source, remote_version, self.driver.clock()))
 
     # -------------------------------------------------------------------- chunks
-    def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
+    def send_chunk(
+        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None, sparsify: Sparsifier | None
+    ) -> None:
         """Implement ``DriverNetwork.send_chunk``."""
         if header.size <= limits.SINGLE_FRAME_BYTES:  # too small to be useful for measuring the uplink
             self.transport.send_chunk(peer, header, payload)
             return
-        self._start_sampling()
-        self.sender.send(peer, header, payload, dtype)
-
-    def send_sparse_chunk(
-        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str, sparsify: Sparsifier
-    ) -> None:
-        self._start_sampling()
-        self.sender.send(peer, header, payload, dtype, sparsify)
-
-    def _start_sampling(self) -> None:
         if self.uplink.deadline == math.inf:
             self.uplink.start_sampling(self.driver.clock())
             self._update_site_hosts()
             self.fast_link.start(_read_cpu_clocks())
+        self.sender.send(peer, header, payload, dtype, sparsify)
 
     def is_faster_than_hashing(self, peer: PeerId) -> bool:
         link = self.transport.attached.get(peer)
