@@ -241,12 +241,11 @@ class LaneSet:
         self,
         now: float,
         mark_dirty: Callable[[ZmqSocket], None] = lambda socket: None,
-        send: LaneSender | None = None,
+        send: LaneSender = Lane.send,
     ) -> int:
         """Send the next chunk if a lane has capacity. Return the number of bytes sent, or 0 if none.
 
-        ``mark_dirty`` is called with the socket before it is used (see ``Sockets.mark_dirty``). ``send``
-        replaces ``Lane.send``.
+        ``mark_dirty`` is called with the socket before it is used (see ``Sockets.mark_dirty``).
         """
         lanes = [lane for lane in self.lanes if lane.rate] or self.lanes
         size = len(self._heap[0][4])
@@ -260,10 +259,7 @@ class LaneSet:
             self.saved_bytes += size - len(payload)
         mark_dirty(chosen.socket)
         try:
-            if send is None:
-                chosen.send(head, payload, now)
-            else:
-                send(chosen, head, payload, now)
+            send(chosen, head, payload, now)
         except zmq.Again:
             self.dropped_cost += cost
             raise
@@ -316,7 +312,7 @@ class SendScheduler:
     ) -> None:
         self.deadline = math.inf  # when to call ``dispatch`` next
         self.uplink_rate: Callable[[], float] = lambda: 0.0  # bits per second; 0 if unknown
-        self.send_on_lane: LaneSender | None = None  # replaces ``Lane.send``
+        self.send_on_lane: LaneSender = Lane.send
         self.uplink = meter or UplinkMeter()
         self.uplink.backlogged_hosts = self.backlogged_hosts
         self.stats = stats
@@ -345,18 +341,11 @@ class SendScheduler:
         now: float,
         cost: int = 0,
         build_frames: FrameBuilder | None = None,
-        *,
-        background: bool = False,
-    ) -> bool:
-        """Queue a chunk for paced sending, behind all others if ``background``. See ``LaneSet.put``.
-
-        Returns False if the caller must send the chunk directly (see ``paces``).
-        """
-        if not self.paces(peer):
-            return False
+    ) -> None:
+        """Queue a chunk for a peer that this scheduler ``paces``. See ``LaneSet.put``."""
         priority = self._op_priorities.get(op)
         if priority is None:
-            priority = self._op_priorities[op] = next(self._count) + (BACKGROUND_SEQ if background else 0)
+            priority = self._op_priorities[op] = next(self._count) + (op[1] & BACKGROUND_SEQ)
             if len(self._op_priorities) > MAX_TRACKED_OPS:
                 del self._op_priorities[next(iter(self._op_priorities))]
         peer.put(priority, head, payload, cost, build_frames)
@@ -365,7 +354,6 @@ class SendScheduler:
             self.dispatch(now)
         else:
             self.deadline = min(self.deadline, self._refilled_at + MIN_DISPATCH_INTERVAL_S)
-        return True
 
     def paces(self, peer: LaneSet) -> bool:
         """Return False if ``peer`` is on the LAN or the meter has not found any of its lanes yet."""

@@ -28,7 +28,7 @@ from frogzmq.fabric.core.events import (
     Received,
 )
 from frogzmq.fabric.core.settings import Counters
-from frogzmq.fabric.daemon.bandwidth.scheduler import BACKGROUND_SEQ, FrameBuilder, SendScheduler
+from frogzmq.fabric.daemon.bandwidth.scheduler import FrameBuilder, SendScheduler
 from frogzmq.fabric.daemon.transport.acks import AckRequester
 from frogzmq.fabric.daemon.transport.aes_chunks import AesChunk
 from frogzmq.fabric.daemon.transport.aes_port import AesPort
@@ -116,7 +116,8 @@ class Transport:
         # Without TCP statistics, the uplink is measured with acknowledgments from the other peers.
         self.acks = None if tcp.HAS_STATISTICS else AckRequester(self._send, sockets.mark_dirty)
         self.scheduler = SendScheduler(stats, sockets.mark_dirty, self.acks.meter if self.acks else None)
-        self.scheduler.send_on_lane = self.acks.send_on_lane if self.acks else None
+        if self.acks is not None:
+            self.scheduler.send_on_lane = self.acks.send_on_lane
         self.aes_sender.on_connected = self.scheduler.uplink.on_new_connections
         self.relay = Relay(self, sockets, directory, forwards=settings.relay)
         self.frames.on_relay_message = self.relay.on_relay_message
@@ -408,13 +409,10 @@ class Transport:
             return acks.send_on_control(link, head, payload)
         if len(payload) <= SMALL_CHUNK_BYTES:
             return self._send(link, head, payload)
-        now = time.monotonic()
-        # ``header[:2]`` is (group id, operation number).
-        cost = 0 if header.role == Role.STORE else cost_of(header)
-        background = bool(header.seq & BACKGROUND_SEQ)
-        if self.scheduler.put(
-            link.lane_set, header[:2], head, payload, now, cost, build_frames, background=background
-        ):
+        if self.scheduler.paces(link.lane_set):
+            op = header.gid, header.seq
+            cost = 0 if header.role == Role.STORE else cost_of(header)
+            self.scheduler.put(link.lane_set, op, head, payload, time.monotonic(), cost, build_frames)
             link.bytes_out += len(head) + len(payload)
             return True
         is_admitted = not width and self.aes_sender.admit(link.endpoint, head, plaintext=True)

@@ -65,8 +65,9 @@ class Uplink:
     def send(self, receiver: Receiver, total_bytes: int, chunk_bytes: int = MIB) -> None:
         self.meter.start_sampling(self.now)
         chunk = bytes(chunk_bytes)
+        assert self.scheduler.paces(receiver.lanes)
         for _ in range(total_bytes // chunk_bytes):
-            assert self.scheduler.put(receiver.lanes, (b"", 1), b"", chunk, self.now)
+            self.scheduler.put(receiver.lanes, (b"", 1), b"", chunk, self.now)
 
     def _mark(self, stream: StreamId, nbytes: int) -> None:
         number = self.meter.mark(stream, nbytes, self.now)

@@ -21,6 +21,7 @@ from frogzmq.fabric.core.settings import Counters
 from frogzmq.fabric.daemon.bandwidth.measurement import BULK_BYTES, INITIAL_SAMPLES
 from frogzmq.fabric.daemon.bandwidth.meter import LAN_DETECTION_S, UplinkMeter
 from frogzmq.fabric.daemon.bandwidth.scheduler import (
+    BACKGROUND_SEQ,
     BURST_S,
     LANE_BACKLOG_BYTES,
     MIN_DISPATCH_INTERVAL_S,
@@ -142,8 +143,9 @@ def test_chunks_are_paced_and_shared_fairly_between_machines() -> None:
     scheduler, (near, far) = make_scheduler(10e6, "near", "far")
     now = 100.0
     for lanes in (near, far):
+        assert scheduler.paces(lanes)
         for _ in range(20):
-            assert scheduler.put(lanes, 1, b"", bytes(CHUNK), now)
+            scheduler.put(lanes, (b"g", 1), b"", bytes(CHUNK), now)
     started = now
     while scheduler.deadline < math.inf:
         assert scheduler.backlogged_hosts() <= {"near", "far"}
@@ -160,7 +162,7 @@ def test_chunks_are_paced_and_shared_fairly_between_machines() -> None:
 def test_second_of_two_back_to_back_chunks_is_sent_promptly() -> None:
     scheduler, (lanes,) = make_scheduler(1e9, "there")
     for _ in range(2):
-        scheduler.put(lanes, 1, b"", bytes(CHUNK), 1.0)
+        scheduler.put(lanes, (b"g", 1), b"", bytes(CHUNK), 1.0)
     assert sent(lanes) == CHUNK
     assert 1.0 < scheduler.deadline <= 1.0 + MIN_DISPATCH_INTERVAL_S
     lanes.lanes[0].handoff_bytes = 0
@@ -186,7 +188,12 @@ def test_chunk_compressed_at_send_time_counts_with_its_compressed_size() -> None
     scheduler, (lanes,) = make_scheduler(1e6, "there")
     for _ in range(3):
         scheduler.put(
-            lanes, 1, b"raw", bytes(CHUNK), 1.0, build_frames=lambda: (b"compressed", bytes(CHUNK // 2))
+            lanes,
+            (b"g", 1),
+            b"raw",
+            bytes(CHUNK),
+            1.0,
+            build_frames=lambda: (b"compressed", bytes(CHUNK // 2)),
         )
     assert lanes.queued_bytes == 2 * CHUNK
     lanes.lanes[0].handoff_bytes = 0
@@ -230,7 +237,7 @@ def test_chunks_are_sent_on_an_idle_link_regardless_of_the_pacing_rate() -> None
     now = 100.0
     for lanes in (idle, stuck):
         for _ in range(3):
-            scheduler.put(lanes, 1, b"", bytes(CHUNK), now)
+            scheduler.put(lanes, (b"g", 1), b"", bytes(CHUNK), now)
     stuck.lanes[0].in_flight_bytes = 1
     while scheduler.deadline < now + 10.0:
         now = scheduler.deadline
@@ -305,9 +312,9 @@ def test_only_a_link_that_carries_far_more_than_a_gigabit_is_reported_as_fast() 
 
 def test_background_chunks_wait_for_those_of_later_operations() -> None:
     scheduler, (lanes,) = make_scheduler(125.0, "one")
-    scheduler.put(lanes, 0, b"", bytes(CHUNK), 1.0)  # uses up the tokens
-    scheduler.put(lanes, 1, b"", bytes(2 * CHUNK), 1.0, background=True)
-    scheduler.put(lanes, 2, b"", bytes(CHUNK), 1.0)
+    scheduler.put(lanes, (b"g", 0), b"", bytes(CHUNK), 1.0)  # uses up the tokens
+    scheduler.put(lanes, (b"g", 1 | BACKGROUND_SEQ), b"", bytes(2 * CHUNK), 1.0)
+    scheduler.put(lanes, (b"g", 2), b"", bytes(CHUNK), 1.0)
     assert lanes.queued_bytes == 3 * CHUNK
     lanes.lanes[:] = [lane(0, 1e9)]
     lanes.lanes[0].socket = FakeSocket()
@@ -317,7 +324,7 @@ def test_background_chunks_wait_for_those_of_later_operations() -> None:
 def test_closing_a_link_drops_its_queued_chunks() -> None:
     scheduler, (lanes,) = make_scheduler(125.0, "one")
     for _ in range(3):
-        scheduler.put(lanes, 1, b"", bytes(CHUNK), 1.0)
+        scheduler.put(lanes, (b"g", 1), b"", bytes(CHUNK), 1.0)
     assert scheduler.backlogged_hosts() == {"one"}
     lanes.clear()
     scheduler.dispatch(2.0)
