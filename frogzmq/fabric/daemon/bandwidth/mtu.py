@@ -26,10 +26,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
-from frogzmq.base.platform.tcp import TcpInfo, connections, mss_of, tcp_info
+from frogzmq.base.platform.tcp import TcpInfo, connections, mss_of, start_connect, tcp_info
 from frogzmq.base.types import PeerId
-from frogzmq.fabric.addresses import tcp_endpoint
-from frogzmq.fabric.daemon.transport.connect import start_connect
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 
 log = logging.getLogger(__name__)
@@ -177,7 +175,7 @@ class MtuProbe:
         self.machine = machine
         self.max_rtt_s = max_rtt_s
         self.deadline = now + PROBE_TIMEOUT_S
-        self.sock, _ = start_connect(tcp_endpoint(machine, port))
+        self.sock, _ = start_connect(machine, port)
         self.size = 0
 
     def poll(self, now: float) -> bool | None:

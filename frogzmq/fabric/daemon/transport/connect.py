@@ -40,13 +40,20 @@ def connect_failure(code: int) -> LinkFailure:
     return LinkFailure(f"cannot connect: {tcp.error_text(code)}" if code else "cannot connect")
 
 
-def start_connect(endpoint: str) -> tuple[socket.socket, int]:
-    """Start a non-blocking connect to ``tcp://address:port``.
+def start_connect(endpoint: str) -> socket.socket | LinkFailure:
+    """Start a non-blocking connect to ``tcp://address:port``, and return the socket or an immediate failure.
 
-    Returns the socket and an errno, which is ``tcp.IN_PROGRESS`` if the attempt has not finished yet.
+    The socket becomes writable once the attempt has finished. ``tcp.connect_error`` then has the outcome.
     """
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
-    return tcp.start_connect(host.strip("[]"), int(port))
+    try:
+        sock, code = tcp.start_connect(host.strip("[]"), int(port))
+    except (OSError, ValueError) as error:
+        return LinkFailure(f"cannot connect: {error}")
+    if code in (0, tcp.IN_PROGRESS):
+        return sock
+    sock.close()
+    return connect_failure(code)
 
 
 class ConnectProbe:
@@ -80,14 +87,9 @@ class ConnectProbe:
         the caller must call ``cancel`` when it has waited long enough.
         """
         self.cancel(endpoint)
-        try:
-            sock, code = start_connect(address)
-        except (OSError, ValueError) as error:
-            callback(LinkFailure(f"cannot connect: {error}"))
-            return
-        if code != tcp.IN_PROGRESS:
-            sock.close()
-            callback(connect_failure(code) if code else None)
+        sock = start_connect(address)
+        if isinstance(sock, LinkFailure):
+            callback(sock)
             return
         self._in_flight[endpoint] = sock
 
@@ -159,17 +161,12 @@ def race_addresses(
             if untried and (time.monotonic() >= next_attempt_at or not in_flight):
                 address = untried.pop(0)
                 next_attempt_at = time.monotonic() + STAGGER_S
-                try:
-                    sock, code = start_connect(address)
-                except (OSError, ValueError) as error:
-                    failures[address] = LinkFailure(f"cannot connect: {error}")
-                    continue
-                if code in (0, tcp.IN_PROGRESS):
+                sock = start_connect(address)
+                if isinstance(sock, LinkFailure):
+                    failures[address] = sock
+                else:
                     in_flight[sock.fileno()] = address, sock
                     poller.register(sock.fileno(), polling.WRITE)
-                else:
-                    failures[address] = connect_failure(code)
-                    sock.close()
             for fd, _ in poller.poll(STAGGER_S / 10):
                 poller.unregister(fd)
                 address, sock = in_flight.pop(fd)

@@ -92,15 +92,12 @@ def _diagnose_connect_failure(endpoint: str) -> LinkFailure:
 
     Makes one TCP connection attempt, and blocks for at most ``PROBE_TIMEOUT_S``.
     """
-    try:
-        probe, code = start_connect(endpoint)
-        with probe:
-            if code == tcp.IN_PROGRESS:
-                polling.wait_for(probe.fileno(), polling.WRITE, PROBE_TIMEOUT_S)
-                code = tcp.connect_error(probe)
-    except (OSError, ValueError) as error:
-        return LinkFailure(f"cannot connect: {error}")
-    return connect_failure(code)
+    probe = start_connect(endpoint)
+    if isinstance(probe, LinkFailure):
+        return probe
+    with probe:
+        polling.wait_for(probe.fileno(), polling.WRITE, PROBE_TIMEOUT_S)
+        return connect_failure(tcp.connect_error(probe))
 
 
 class Link:
