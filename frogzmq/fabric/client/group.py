@@ -29,7 +29,8 @@ from frogzmq.fabric.client.messages import RankMessages
 from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.client.segments import SegmentRules, Series, needs_segments, split_descriptor
 from frogzmq.fabric.client.session import PeerSession
-from frogzmq.fabric.memory.client import BYTE, Bytes, LeasedBlock
+from frogzmq.fabric.memory.allocator import Extent
+from frogzmq.fabric.memory.client import BYTE, Bytes
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.blocks import SMALL_BROADCAST_BYTES
 from frogzmq.fabric.wire.frames import MESSAGE_SEQ
@@ -469,7 +470,7 @@ class GroupHandle:
         Return False if it must keep waiting, because no arena block is free or too many segments are in
         flight.
         """
-        block: LeasedBlock | None = None
+        block: Extent | None = None
         if self._at_segment_limit(op):
             return False
         try:
@@ -494,7 +495,7 @@ class GroupHandle:
             self.leave(False, f"{type(error).__name__}: {error}", error)
         return True
 
-    def _send_post(self, op: OpHandle, block: LeasedBlock | None) -> None:
+    def _send_post(self, op: OpHandle, block: Extent | None) -> None:
         """Send the op's ``Post`` to the peer, with its input inline or copied into ``block``."""
         send = self.client.connection.send
         src = op.src
@@ -517,9 +518,7 @@ class GroupHandle:
         else:
             self._copy_to_arena(op, src, block, own_range)
 
-    def _copy_to_arena(
-        self, op: OpHandle, src: Bytes, block: LeasedBlock, own_range: tuple[int, int]
-    ) -> None:
+    def _copy_to_arena(self, op: OpHandle, src: Bytes, block: Extent, own_range: tuple[int, int]) -> None:
         """Copy the input into the arena in steps, so that the peer can reduce while the rest is copied.
 
         The bytes in ``own_range`` are skipped. See ``OpHandle.keep_own``.

@@ -13,7 +13,8 @@ from frogzmq.fabric.client.drainer import QueueDrainer
 from frogzmq.fabric.client.handles import Handle, HandleGroup, copy_error
 from frogzmq.fabric.client.session import PeerSession
 from frogzmq.fabric.core.events import ANY_RANK
-from frogzmq.fabric.memory.client import Bytes, LeasedBlock
+from frogzmq.fabric.memory.allocator import Extent
+from frogzmq.fabric.memory.client import Bytes
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.frames import message_seq
 from frogzmq.fabric.wire.messages import point_to_point
@@ -241,7 +242,7 @@ class RankMessages:
 
     def _try_submit(self, message: MessageHandle) -> bool:
         """Submit a message's payload to the peer. Return False if it must wait for an arena block."""
-        block: LeasedBlock | None = None
+        block: Extent | None = None
         if message.size > limits.INLINE_BYTES:
             try:
                 block = self._client.leases.take(message.size)
@@ -268,7 +269,7 @@ class RankMessages:
             self.group.complete(message, None)
         return True
 
-    def _dequeue_payload(self, message: MessageHandle, block: LeasedBlock | None) -> Bytes | None:
+    def _dequeue_payload(self, message: MessageHandle, block: Extent | None) -> Bytes | None:
         """Dequeue a send and return its payload, or None if it has failed or is no longer needed."""
         key = (message.rank, message.n)
         with self._lock:
@@ -288,7 +289,7 @@ class RankMessages:
             self._requested.remove(message)
         return message
 
-    def _copy_to_arena(self, message: MessageHandle, data: Bytes, block: LeasedBlock) -> None:
+    def _copy_to_arena(self, message: MessageHandle, data: Bytes, block: Extent) -> None:
         """Copy the payload into the arena in steps, so that the receiver can start reading early."""
         client = self._client
         size = message.size

@@ -9,7 +9,6 @@ from __future__ import annotations
 import mmap
 import os
 from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
@@ -18,6 +17,7 @@ import numpy.typing as npt
 
 from frogzmq.base.platform import files, forks
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
+from frogzmq.fabric.memory.allocator import Extent
 from frogzmq.fabric.memory.arena import PREFIX
 from frogzmq.fabric.wire.local import encode
 from frogzmq.fabric.wire.messages.session import Lease, LeaseReply, ReleaseLease
@@ -93,13 +93,6 @@ class ArenaMap:
         )
 
 
-@dataclass(slots=True)
-class LeasedBlock:
-    seg: int
-    off: int
-    size: int
-
-
 def block_size(nbytes: int) -> int:
     """Round ``nbytes`` up to a size class, so that blocks can be reused for tensors of similar size."""
     if nbytes <= MIN_BLOCK_BYTES:
@@ -120,14 +113,14 @@ class LeasePool:
     def __init__(self, send: Callable[[bytes], None]) -> None:
         self._send = send
         self._lock = forks.lock()
-        self._free: dict[int, list[LeasedBlock]] = {}
+        self._free: dict[int, list[Extent]] = {}
         self._idle_bytes = 0
         self._blocks_in_use = 0
         self._pending_requests: dict[int, int] = {}  # Maps each outstanding request ID to its block size.
         self._next_req = 1
         self._refused: tuple[int, FrogError] | None = None  # (block size, error) of the last refusal.
 
-    def take(self, nbytes: int) -> LeasedBlock | None:
+    def take(self, nbytes: int) -> Extent | None:
         """Return a block of at least ``nbytes``, or None if the caller must wait for one.
 
         None means that a block has been requested from the peer, or that a block in use must be freed first.
@@ -136,7 +129,7 @@ class LeasePool:
             StoreFull: If the peer refused the lease and this pool has no block that could be freed.
         """
         size = block_size(nbytes)
-        evicted: list[LeasedBlock] = []
+        evicted: list[Extent] = []
         request = 0  # 0 means that no request is sent.
         with self._lock:
             free = self._free.get(size)
@@ -166,7 +159,7 @@ class LeasePool:
     def on_leased(self, message: LeaseReply) -> None:
         with self._lock:
             size = self._pending_requests.pop(message.req, message.size)
-            self._free.setdefault(size, []).append(LeasedBlock(message.seg, message.off, size))
+            self._free.setdefault(size, []).append(Extent(message.seg, message.off, size))
             self._idle_bytes += size
             self._refused = None
 
@@ -178,7 +171,7 @@ class LeasePool:
                 self._refused = (size, error)
         return size is not None
 
-    def release(self, block: LeasedBlock) -> None:
+    def release(self, block: Extent) -> None:
         """Return a block to the pool. Idle blocks beyond ``MAX_IDLE_BYTES`` are released to the peer."""
         with self._lock:
             self._blocks_in_use -= 1
@@ -187,7 +180,7 @@ class LeasePool:
             evicted = self._evict(MAX_IDLE_BYTES)
         self._unlease(evicted)
 
-    def _evict(self, keep: int, larger_than: int = 0) -> list[LeasedBlock]:
+    def _evict(self, keep: int, larger_than: int = 0) -> list[Extent]:
         """Remove and return idle blocks, largest first, until at most ``keep`` bytes remain.
 
         Blocks of up to ``larger_than`` bytes stay in the pool.
@@ -200,7 +193,7 @@ class LeasePool:
                 evicted.append(blocks.pop(0))
         return evicted
 
-    def _unlease(self, blocks: list[LeasedBlock]) -> None:
+    def _unlease(self, blocks: list[Extent]) -> None:
         for block in blocks:
             self._send(encode(ReleaseLease(block.seg, block.off)))
 
@@ -217,7 +210,7 @@ class BlocksInUse:
         self._leases = leases
         self._on_freed = on_freed
         self._lock = forks.lock()
-        self._blocks: dict[tuple[int, Hashable], LeasedBlock] = {}
+        self._blocks: dict[tuple[int, Hashable], Extent] = {}
         # The blocks that are still being written. The value is True once the peer is done with the block.
         self._writing: dict[tuple[int, Hashable], bool] = {}
         self._held: dict[int, tuple[int, int]] = {}
@@ -232,7 +225,7 @@ class BlocksInUse:
         if not self._held[handle][0]:
             del self._held[handle]
 
-    def hold(self, handle: int, key: Hashable, block: LeasedBlock) -> None:
+    def hold(self, handle: int, key: Hashable, block: Extent) -> None:
         """Hold ``block`` until both ``mark_written`` and ``mark_consumed`` have been called."""
         with self._lock:
             self._blocks[handle, key] = block

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.fabric.memory.client import BlocksInUse, LeasedBlock, LeasePool
+from frogzmq.fabric.memory.allocator import Extent
+from frogzmq.fabric.memory.client import BlocksInUse, LeasePool
 from frogzmq.fabric.wire.messages.session import LeaseReply
 
 
-def pool_with_blocks(count: int) -> tuple[LeasePool, list[LeasedBlock]]:
+def pool_with_blocks(count: int) -> tuple[LeasePool, list[Extent]]:
     pool = LeasePool(lambda datagram: None)
     for number in range(count):
         pool.on_leased(LeaseReply(number, 0, number << 20, 1 << 20))
