@@ -121,7 +121,7 @@ class RankMessages:
         self._writing: dict[tuple[int, int], MessageHandle] = {}  # sends being copied into the arena
         self._requested: list[MessageHandle] = []  # announced sends whose receiver is waiting for the payload
         self._inline_sent = self._inline_finished = 0
-        self._inline_received = self._inline_acked = 0
+        self._inline_received = 0
         self._arena_full = False  # the arena refused a block, so eager large sends pause until one is freed
 
     # ------------------------------------------------------------------- send and receive
@@ -364,8 +364,7 @@ class RankMessages:
                 message.copy(view[message.taken : notice.ready])
         if flags & INLINE:
             self._inline_received += 1
-            if self._inline_received - self._inline_acked >= ACK_BATCH_SIZE:
-                self._inline_acked = self._inline_received
+            if self._inline_received % ACK_BATCH_SIZE == 0:
                 self._send(local.encode(InlineMessagesRead(self.handle, self._inline_received)))
         elif flags & FINAL:
             self._send(local.encode(MessageConsumed(self.handle, notice.n)))

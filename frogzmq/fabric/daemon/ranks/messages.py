@@ -210,8 +210,7 @@ class MessageServer:
         """Count a finished inline message, and send a cumulative ack after each full batch."""
         counts = member.messages
         counts.inline_finished += 1
-        if counts.inline_finished - counts.inline_acked >= ACK_BATCH_SIZE:
-            counts.inline_acked = counts.inline_finished
+        if counts.inline_finished % ACK_BATCH_SIZE == 0:
             member.conn.send(local.encode(MessageDone(member.handle, counts.inline_finished, ANY_SOURCE)))
 
     def _fail(self, effect: effects.FailReceive | effects.FailMessage) -> None:

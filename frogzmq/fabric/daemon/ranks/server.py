@@ -96,7 +96,6 @@ class MessageCounts:
     unfinished: int = 0  # sends that have not finished
     eager_inline: int = 0  # unfinished inline sends that were submitted before the receiver requested them
     inline_finished: int = 0  # inline sends that have finished
-    inline_acked: int = 0  # finished inline sends that have been acked to the rank
 
 
 @dataclass(slots=True, eq=False)
