@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 import numpy as np
@@ -73,6 +73,7 @@ class ResultLocation:
     runs: tuple[tuple[int, int, int], ...] = ()
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class OpBuffers:
     """The buffers of one op on one machine. ``local`` and ``plan`` are set when the op is opened.
 
@@ -90,51 +91,32 @@ class OpBuffers:
       the result, and the network buffer is freed.
     """
 
-    __slots__ = (
-        "active_calls",
-        "chunks",
-        "closed",
-        "early",
-        "in_arena",
-        "inline",
-        "inputs",
-        "local",
-        "local_parts",
-        "mapped",
-        "mapped_runs",
-        "maps_inputs",
-        "old_output",
-        "pieces",
-        "plan",
-        "ready_chunks",
-        "result",
-    )
-    plan: Plan
-
-    def __init__(self) -> None:
-        self.local: LocalPlan | None = None
-        self.inputs: dict[int, Bytes] = {}
-        self.in_arena: list[int] = []
-        """The ranks whose contributions are in the arena."""
-        self.early: dict[ChunkKey, Bytes] = {}
-        self.chunks: dict[tuple[int, int], Bytes] = {}
-        """Maps (part, span) to the bytes received from another machine, or to a prefix produced here."""
-        self.local_parts: dict[int, Bytes] = {}
-        """Maps each of this machine's parts to the buffer that holds it, or in which it is being reduced."""
-        self.result: Bytes | None = None
-        self.old_output: Bytes | None = None
-        """A copy of the tensor that receives a broadcast. It becomes the result if it precedes ``open``."""
-        self.mapped = self.maps_inputs = False
-        self.mapped_runs: dict[int, tuple[tuple[int, int, int], ...]] = {}
-        """For a mapped op, maps a rank to the (segment, offset, size) ranges that make up its result."""
-        self.pieces: dict[int, Bytes] = {}
-        """Result pieces that this machine reduces for other machines. Used if it needs no result itself."""
-        self.ready_chunks: set[ChunkKey] = set()
-        """The local part chunks and the result pieces that are complete."""
-        self.inline: dict[tuple[int, int], bytes] = {}
-        """Maps the (start, stop) of a rank's result to its bytes, for results that are sent inline."""
-        self.active_calls = 0  # The number of calls that worker threads are running on this op.
-        self.closed = False
+    local: LocalPlan | None = None
+    plan: Plan = field(init=False)
+    inputs: dict[int, Bytes] = field(default_factory=dict)
+    in_arena: list[int] = field(default_factory=list)
+    """The ranks whose contributions are in the arena."""
+    early: dict[ChunkKey, Bytes] = field(default_factory=dict)
+    chunks: dict[tuple[int, int], Bytes] = field(default_factory=dict)
+    """Maps (part, span) to the bytes received from another machine, or to a prefix produced here."""
+    local_parts: dict[int, Bytes] = field(default_factory=dict)
+    """Maps each of this machine's parts to the buffer that holds it, or in which it is being reduced."""
+    result: Bytes | None = None
+    extent: Extent | None = None  # The arena lease, if the peer leased space for the result.
+    old_output: Bytes | None = None
+    """A copy of the tensor that receives a broadcast. It becomes the result if it precedes ``open``."""
+    mapped: bool = False
+    maps_inputs: bool = False
+    mapped_runs: dict[int, tuple[tuple[int, int, int], ...]] = field(default_factory=dict)
+    """For a mapped op, maps a rank to the (segment, offset, size) ranges that make up its result."""
+    pieces: dict[int, Bytes] = field(default_factory=dict)
+    """Result pieces that this machine reduces for other machines. Used if it needs no result itself."""
+    ready_chunks: set[ChunkKey] = field(default_factory=set)
+    """The local part chunks and the result pieces that are complete."""
+    inline: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    """Maps the (start, stop) of a rank's result to its bytes, for results that are sent inline."""
+    active_calls: int = 0  # The number of calls that worker threads are running on this op.
+    closed: bool = False
 
     def assign_buffers(self, local: LocalPlan) -> None:
         """Choose the buffers for this machine's parts and for an in-place result, as their inputs arrive."""
@@ -415,7 +397,6 @@ class DataPlane:
         self._early_bytes = self._early_chunks = 0
         self._reserved = 0
         self._ops: dict[tuple[GroupId, int], OpBuffers] = {}
-        self._extents: dict[tuple[GroupId, int], Extent] = {}
         self._lock = threading.Lock()
         self._idle = threading.Condition(self._lock)
 
@@ -447,7 +428,7 @@ class DataPlane:
             if self._arena is None or local.max_result_bytes <= INLINE_BYTES:
                 op.result = np.empty(size, np.uint8)
             else:
-                extent = self._extents[gid, seq] = self._arena.lease(OWNER, size)
+                extent = op.extent = self._arena.lease(OWNER, size)
                 op.result = self._arena.view(extent.seg, extent.off, size)
                 op.maps_inputs = not contiguous and _can_map_inputs(plan)
         op.local = local
@@ -537,9 +518,8 @@ class DataPlane:
             self._forget_early(op.early)
         if op.local is not None:
             self._reserved -= op.local.retained_bytes
-        extent = self._extents.pop((gid, seq), None)
-        if extent is not None and self._arena is not None:
-            self._arena.release(extent)
+        if op.extent is not None and self._arena is not None:
+            self._arena.release(op.extent)
         return op.in_arena
 
     def close_group(self, gid: GroupId) -> dict[int, list[int]]:
@@ -658,10 +638,9 @@ class DataPlane:
             if inline is None:
                 inline = op.inline[start, stop] = self.result_bytes(gid, seq)[start:stop].tobytes()
             return ResultLocation(inline, 0, 0, total)
-        extent = self._extents.get((gid, seq))
-        if extent is not None:
-            runs = self._gathered_runs(op, extent) if op.maps_inputs else ()
-            return ResultLocation(None, extent.seg, extent.off + start, total, runs)
+        if op.extent is not None:
+            runs = self._gathered_runs(op, op.extent) if op.maps_inputs else ()
+            return ResultLocation(None, op.extent.seg, op.extent.off + start, total, runs)
         location = None if self._arena is None else self._arena.locate(self.result_bytes(gid, seq))
         seg, off = location or (-1, 0)
         return ResultLocation(None, seg, off + start, total)
