@@ -20,7 +20,7 @@ from frogzmq.fabric.core.connections.authorization import Grantor
 from frogzmq.fabric.core.connections.contact import host_of
 from frogzmq.fabric.core.connections.enrollment import Candidates
 from frogzmq.fabric.core.events import AUTH_FAULTS, LinkFailure, LinkFault
-from frogzmq.fabric.daemon.transport.connect import host_name, resolve_endpoint
+from frogzmq.fabric.daemon.transport.connect import resolve_endpoint
 from frogzmq.fabric.daemon.transport.enrollment_port import TIMED_OUT, EnrollmentPort
 from frogzmq.fabric.daemon.transport.network import PeerNetwork
 from frogzmq.fabric.keys.enrollment_directory import EnrollmentDirectory
@@ -119,7 +119,7 @@ class Enrollment:
     @staticmethod
     def _resolve(host: str, found: _Lookup) -> None:
         try:
-            found.addresses |= dict.fromkeys(resolve_endpoint(host) if host_name(host) else [host], "")
+            found.addresses |= dict.fromkeys(resolve_endpoint(host), "")
         except OSError as error:
             found.problems.append(f"No machine is found through FROGZMQ_ENROLL_HOSTS yet: {error}.")
 

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import secrets
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from queue import SimpleQueue
 
 import zmq
 
+from frogzmq.base.background import BackgroundThread
 from frogzmq.errors import FrogError, PeerUnreachable, from_code
 from frogzmq.fabric.core.events import AUTH_FAULTS, LinkFailure, LinkFault
 from frogzmq.fabric.daemon.discovery.lan import find_on_lan
-from frogzmq.fabric.daemon.transport.connect import host_name, resolve_endpoint
+from frogzmq.fabric.daemon.transport.connect import resolve_endpoint
 from frogzmq.fabric.daemon.transport.link import Credentials, Link
 from frogzmq.fabric.keys.keys import Token, peer_id_of
 from frogzmq.fabric.wire import frames
@@ -79,32 +78,23 @@ class _JoinAttempt:
         self._poller = zmq.Poller()
         self._links: list[Link] = []
         self.outcomes = dict.fromkeys(endpoints, LinkFailure("timed out"))  # by address or host name
-        # (endpoint, its resolved addresses or the reason why it could not be resolved)
-        self._resolved: SimpleQueue[tuple[str, list[str] | str]] = SimpleQueue()
-        self._num_unresolved = len(self.outcomes)  # endpoints whose addresses have not been processed yet
-        for endpoint in self.outcomes:
-            if host_name(endpoint):
-                threading.Thread(target=self._resolve, args=(endpoint,), daemon=True).start()
-            else:
-                self._resolved.put((endpoint, [endpoint]))
+        # The lookups of the endpoints that have not been dialed yet. Each of them can block for a long time.
+        self._lookups = {
+            endpoint: BackgroundThread("frogzmq-name").submit(resolve_endpoint, endpoint)
+            for endpoint in endpoints
+        }
 
     def close(self) -> None:
         for link in self._links:
             link.close()
         self._context.destroy(linger=0)
 
-    def _resolve(self, endpoint: str) -> None:
-        try:
-            self._resolved.put((endpoint, resolve_endpoint(endpoint)))
-        except OSError as error:
-            self._resolved.put((endpoint, str(error)))
-
     def _connect(self) -> None:
-        while not self._resolved.empty():
-            endpoint, resolved = self._resolved.get()
-            self._num_unresolved -= 1
-            if isinstance(resolved, str):
-                self.outcomes[endpoint] = LinkFailure(resolved)
+        for endpoint in [endpoint for endpoint, lookup in self._lookups.items() if lookup.done()]:
+            try:
+                resolved = self._lookups.pop(endpoint).result()
+            except OSError as error:
+                self.outcomes[endpoint] = LinkFailure(str(error))
                 continue
             for address in resolved:
                 name = endpoint if address == endpoint else f"{endpoint} ({address[6:].rpartition(':')[0]})"
@@ -124,7 +114,7 @@ class _JoinAttempt:
 
     def send_request(self, request: TokenJoin, timeout_s: float) -> Identity | None:
         started = time.monotonic()
-        while (self._links or self._num_unresolved) and time.monotonic() < started + timeout_s:
+        while (self._links or self._lookups) and time.monotonic() < started + timeout_s:
             self._connect()
             self._poller.poll(POLL_INTERVAL_MS)
             for link in self._links:
@@ -135,7 +125,7 @@ class _JoinAttempt:
                 if link.control.poll(0):
                     return _parse_reply(link.control.recv_multipart())
             refused = any(outcome.fault in AUTH_FAULTS for outcome in self.outcomes.values())
-            if refused and not self._num_unresolved and time.monotonic() > started + AUTH_FAILURE_GRACE_S:
+            if refused and not self._lookups and time.monotonic() > started + AUTH_FAILURE_GRACE_S:
                 break
         return None
 

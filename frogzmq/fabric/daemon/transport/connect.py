@@ -126,9 +126,11 @@ def host_name(endpoint: str) -> str:
 def resolve_endpoint(endpoint: str) -> list[str]:
     """Resolve ``endpoint`` to one endpoint per address of its host, alternating between IPv4 and IPv6.
 
-    Raises ``OSError`` if the name cannot be resolved.
+    An endpoint without a host name resolves to itself. Raises ``OSError`` if the name cannot be resolved.
     """
     name = host_name(endpoint)
+    if not name:
+        return [endpoint]
     port = int(address_of(endpoint).rpartition(":")[2])
     try:
         infos = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
