@@ -71,20 +71,14 @@ class ArenaMap:
         for directory in self.directories:
             path = directory / f"{PREFIX}{seg}"
             try:
-                fd = files.open_file(path, os.O_RDWR, follow_symlinks=False)
+                with open(files.open_file(path, os.O_RDWR, follow_symlinks=False), "r+b") as file:
+                    self._segments[seg] = np.frombuffer(mmap.mmap(file.fileno(), 0), np.uint8)
+                return self._segments[seg]
             except FileNotFoundError:
                 continue
-            except OSError as error:
-                raise PeerUnreachable(
-                    f"Cannot map the peer's shared memory file {path}: {error.strerror}."
-                ) from None
-            try:
-                self._segments[seg] = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
-                return self._segments[seg]
             except (OSError, ValueError) as error:
-                raise PeerUnreachable(f"Cannot map the peer's shared memory file {path}: {error}.") from None
-            finally:
-                os.close(fd)
+                reason = getattr(error, "strerror", None) or error
+                raise PeerUnreachable(f"Cannot map the peer's shared memory file {path}: {reason}.") from None
         searched = ", ".join(map(str, self.directories)) or "none"
         raise PeerUnreachable(
             f"Cannot find the peer's shared memory segment {seg} (directories searched: {searched}). Either "
