@@ -292,22 +292,21 @@ class SimPeer:
         """Ignore an effect that only matters for monitoring or for real connections."""
 
     # --------------------------------------------------------- the driver's network interface
-    def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """Send a chunk, which may be lost, duplicated or corrupted. See ``DriverNetwork``."""
-        self._transmit(peer, bytes(payload), lambda receiver, data: receiver.on_chunk(self.id, header, data))
-
-    def send_sparse_chunk(
-        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str, sparsify: Sparsifier
+    def send_chunk(
+        self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None, sparsify: Sparsifier | None
     ) -> None:
-        sparse = sparsify(memoryview(payload))
-        self.core.count_sent_bytes(peer, header, header.size if sparse is None else sparse.included_bytes)
+        """Send a chunk, which may be lost, duplicated or corrupted. See ``DriverNetwork``."""
+        sparse = None
+        if sparsify is not None:
+            sparse = sparsify(memoryview(payload))
+            self.core.count_sent_bytes(peer, header, header.size if sparse is None else sparse.included_bytes)
 
         def deliver(receiver: ChunkReceiver, data: memoryview) -> None:
             decode = partial(decode_sparse, data, header.size)
             receiver.on_encoded_chunk(self.id, EncodedChunk(header, decode, False, lambda error: None))
 
         if sparse is None:
-            self.send_chunk(peer, header, payload, dtype)
+            self._transmit(peer, bytes(payload), lambda other, data: other.on_chunk(self.id, header, data))
         else:
             self._transmit(peer, encode_sparse(sparse), deliver)
 
