@@ -24,7 +24,6 @@ from frogzmq.fabric.core.gossip.members import (
     LEFT,
     MONITOR_RINGS,
     SUSPECT,
-    Departure,
     MemberList,
     MemberState,
     same_process,
@@ -265,25 +264,7 @@ class Dissemination:
         if who is None:
             self._request_identity(peer, source, now)
         elif old is not None and old.status >= DEAD:
-            self._notify_joined(peer, who, now)
-
-    def _notify_joined(self, peer: PeerId, who: Identity, now: float) -> None:
-        """Emit ``MemberJoined``. The notice is delayed for a member that keeps failing and returning."""
-        departure = self.members.gone.get(peer)
-        timing = self.runtime.timing
-        flaps = departure.flaps_at(now, timing) if departure is not None else 0.0
-        if flaps > 2:
-            delay = min(timing.max_flap_delay_s, timing.flap_delay_s * 2 ** (flaps - 2))
-            self.runtime.call_at(now + delay, self._on_flap_delay_over, (peer, departure))
-        else:
             self.runtime.notices.append(MemberJoined(peer, who))
-
-    def _on_flap_delay_over(self, subject: tuple[PeerId, Departure], now: float) -> None:
-        peer, departure = subject
-        member = self.members.records.get(peer)
-        if member is not None and member.status <= SUSPECT and self.members.gone.get(peer) is departure:
-            assert member.who is not None
-            self.runtime.notices.append(MemberJoined(peer, member.who))
 
     def _mark_suspect(self, update: MemberUpdate, source: PeerId, now: float) -> None:
         peer, incarnation, _, reporter, reason = update
@@ -327,7 +308,7 @@ class Dissemination:
             )
         was_live = not self.members.is_gone(peer)
         member = MemberState(incarnation, status, self._identity_of(peer, incarnation))
-        self.members.depart(peer, member, reason, self.runtime.timing, now)
+        self.members.depart(peer, member, reason, now)
         if was_live:
             self.runtime.notices.append(MemberDeparted(peer, reason, status))
 
@@ -366,7 +347,7 @@ class Dissemination:
         self.members.records[peer] = member._replace(who=message.who)
         self.unidentified.pop(peer, None)
         if member.status <= SUSPECT:
-            self._notify_joined(peer, message.who, now)
+            self.runtime.notices.append(MemberJoined(peer, message.who))
 
     def on_ask_cards(self, source: PeerId, message: AskCards, now: float) -> None:
         for peer in message.peers:

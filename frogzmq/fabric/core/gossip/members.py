@@ -54,11 +54,6 @@ class Departure(NamedTuple):
 
     at: float
     reason: str
-    flaps: float  # how often it departed recently; halved every ``TimingProfile.flap_half_life_s``
-
-    def flaps_at(self, now: float, timing: TimingProfile) -> float:
-        """Return the flap count, decayed to time ``now``."""
-        return float(self.flaps * 0.5 ** ((now - self.at) / timing.flap_half_life_s))
 
 
 def start_ms(who: Identity) -> int:
@@ -131,19 +126,15 @@ class MemberList:
             self._toggle_digest(peer, old.incarnation)
         self._toggle_digest(peer, member.incarnation)
 
-    def depart(
-        self, peer: PeerId, member: MemberState, reason: str, timing: TimingProfile, now: float
-    ) -> None:
+    def depart(self, peer: PeerId, member: MemberState, reason: str, now: float) -> None:
         """Record that a member has failed or left."""
         old = self.records.get(peer)
-        previous = self.gone.pop(peer, None)
-        flaps = previous.flaps_at(now, timing) if previous is not None else 0.0
         if old is not None and old.status <= SUSPECT:
-            flaps += 1.0
             self.live_count -= 1
             self._toggle_digest(peer, old.incarnation)
         self.records[peer] = member
-        self.gone[peer] = Departure(now, reason, flaps)
+        self.gone.pop(peer, None)  # moves it to the end
+        self.gone[peer] = Departure(now, reason)
         self._leave_rings(peer)
         if len(self.gone) > MAX_GONE:
             self._forget(next(iter(self.gone)))

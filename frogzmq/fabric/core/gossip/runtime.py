@@ -38,9 +38,6 @@ class TimingProfile:
     cluster_reconnect_interval_s: float = 5.0
     member_reconnect_interval_s: float = 15.0  # a single member probes a dead member at most about this often
     forget_s: float = 3600.0  # members that have been gone for this long are removed from the list
-    flap_half_life_s: float = 120.0  # half-life of the count of a member's recent departures (flaps)
-    flap_delay_s: float = 5.0  # delays ``MemberJoined`` after more than two flaps; doubles with each flap
-    max_flap_delay_s: float = 120.0
 
 
 LAN = TimingProfile()

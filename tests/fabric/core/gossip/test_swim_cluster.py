@@ -96,7 +96,7 @@ def test_all_members_recognize_a_restart_and_see_the_member_rejoin() -> None:
     assert {notice.reason for notice in swarm.notices(MemberDeparted)} == {"it restarted"}
 
 
-def test_join_notices_for_a_flapping_member_are_damped() -> None:
+def test_every_return_of_a_member_that_keeps_failing_is_announced() -> None:
     swarm = RecordingSwarm(12)
     node = swarm.nodes[5]
     other = swarm.nodes[0]
@@ -107,11 +107,7 @@ def test_join_notices_for_a_flapping_member_are_damped() -> None:
         swarm.introduce(node, other)
         swarm.run(swarm.now + 6.0)
     seen = [notice for notice in swarm.notices(MemberJoined, swarm.nodes[1]) if notice.peer == node.peer]
-    assert 1 <= len(seen) <= 4
-    swarm.run(swarm.now + 150.0)
-    assert [n for n in swarm.notices(MemberJoined, swarm.nodes[1]) if n.peer == node.peer] != seen, (
-        "the member must be announced once it stays up"
-    )
+    assert len(seen) == 8
 
 
 def test_process_that_was_suspended_suspects_no_other_member() -> None:
