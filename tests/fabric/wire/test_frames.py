@@ -16,7 +16,7 @@ from frogzmq.fabric.wire import frames, limits
 from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
 from frogzmq.fabric.wire.messages import PROTOCOL, heartbeats
 from frogzmq.fabric.wire.messages.base import Control, Identity, Message
-from frogzmq.fabric.wire.messages.groups import Loss
+from frogzmq.fabric.wire.messages.groups import GroupOptions, GroupTerms, Loss
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
 from frogzmq.fabric.wire.messages.jobs import Participant, ParticipantState, RoundPropose
 from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOp, KeyValueOutcome
@@ -149,7 +149,7 @@ def longest_message(cls: type[Control]) -> Control:
         "code": name,
         "text": text,
         "reason": text,
-        "options": text,
+        "terms": GroupTerms(size=rank, options=GroupOptions(), planning=name, members=DIGEST),
         "gid": GID,
         "seq": u63,
         "nonce": u63,
@@ -163,7 +163,6 @@ def longest_message(cls: type[Control]) -> Control:
         "ask": False,
         "results": False,
         "clean": False,
-        "members": DIGEST,
         "hash": DIGEST,
         "chunk": (1, rank, u32),
         "blocks": [u32] * limits.CHUNK_BLOCKS,

@@ -11,8 +11,6 @@ message.
 
 from __future__ import annotations
 
-import json
-
 from blake3 import blake3
 
 from frogzmq.fabric.core.collectives.bandwidth import GroupPlans
@@ -22,35 +20,18 @@ from frogzmq.fabric.core.group_state import GroupState
 from frogzmq.fabric.core.plan.build import PLAN_VERSION
 from frogzmq.fabric.core.settings import CoreSettings
 from frogzmq.fabric.wire.limits import clip
-from frogzmq.fabric.wire.messages.groups import GroupFailed, GroupReady, JoinGroup
+from frogzmq.fabric.wire.messages.groups import GroupFailed, GroupReady, GroupTerms, JoinGroup
 
 RETRANSMIT_INTERVAL_S = 1.0
 NOTICE_INTERVAL_S = 5.0  # How often a waiting rank is notified of the missing ranks and machines.
-# How long a machine with a different member table has to report the exact difference.
-MISMATCH_DETAIL_TIMEOUT_S = 2.0
 # New peers get this long to find their sites, because a job's first operation often broadcasts its model.
 SITES_TIMEOUT_S = 2.0
 SITES_POLL_INTERVAL_S = 0.02
 
 
-def shared_config(join: JoinGroup, settings: CoreSettings) -> str:
-    """Serialize the options and planning parameters that must be equal on all machines.
-
-    The text is compared between machines, so its format is part of the protocol.
-    """
-    sizes = f"chunk={settings.chunk_bytes} small={settings.small_bytes}"
-    return f"{join.options.model_dump_json()} {sizes} rules={PLAN_VERSION}"
-
-
-def member_prefix_digests(join: JoinGroup) -> list[str]:
-    """Return a digest for each prefix of the member table: the first row, the first two rows, and so on.
-
-    The member table has one row per rank, which names the rank's process and peer.
-
-    The last digest covers the whole table. The others identify a machine that was given a smaller world size.
-    """
+def terms_of(join: JoinGroup, settings: CoreSettings) -> GroupTerms:
+    """Return the terms with which a rank joins. The member table names each rank's process and peer."""
     hasher = blake3(derive_key_context="frogzmq 2026 v1 members")
-    digests = []
     for member in sorted(join.members, key=lambda entry: entry.rank):
         identity = member.who
         row = (
@@ -58,63 +39,38 @@ def member_prefix_digests(join: JoinGroup) -> list[str]:
             f"{identity.uplink!r} {identity.downlink!r}\n"
         )
         hasher.update(row.encode())
-        digests.append(hasher.hexdigest())
-    return digests
+    planning = f"chunk={settings.chunk_bytes} small={settings.small_bytes} rules={PLAN_VERSION}"
+    return GroupTerms(size=join.size, options=join.options, planning=planning, members=hasher.hexdigest())
 
 
-def _describe_size_mismatch(
-    local_size: int, local_name: str, remote_size: int | str, remote_name: str
-) -> str:
-    """Describe a world size mismatch between two ranks."""
-    return (
-        f"the world size is {local_size} for {local_name} but {remote_size} for {remote_name}. "
-        "Use the same WORLD_SIZE or world_size argument on all ranks."
-    )
-
-
-def _describe_config_mismatch(
-    local_config: str, local_name: str, remote_config: str, remote_name: str
-) -> str:
-    """Describe the difference between two results of `shared_config`."""
-    local_options, local_params = _parse_config(local_config)
-    remote_options, remote_params = _parse_config(remote_config)
-    differing = [
-        name
-        for name in local_options
-        if name in remote_options and local_options[name] != remote_options[name]
-    ]
-    if differing:
-        local_text, remote_text = (
-            ", ".join(f"{name} = {side[name]!r}" for name in differing)
-            for side in (local_options, remote_options)
+def _describe_difference(local: GroupTerms, local_name: str, remote: GroupTerms, remote_name: str) -> str:
+    """Describe the first difference between the terms of two ranks, and how to remove it."""
+    if local.size != remote.size:
+        return (
+            f"the world size is {local.size} for {local_name} but {remote.size} for {remote_name}. "
+            "Use the same WORLD_SIZE or world_size argument on all ranks."
         )
+    if local.options != remote.options:
+        local_options = local.options.model_dump(mode="json")
+        remote_options = remote.options.model_dump(mode="json")
+        differing = [name for name in local_options if local_options[name] != remote_options[name]]
+        local_text = ", ".join(f"{name} = {local_options[name]!r}" for name in differing)
+        remote_text = ", ".join(f"{name} = {remote_options[name]!r}" for name in differing)
         return (
             f"the options are {local_text} for {local_name} but {remote_text} for {remote_name}. "
             "Use the same options on all ranks."
         )
-    return (
-        f"the planning parameters are {local_params or local_config} for {local_name} "
-        f"but {remote_params or remote_config} for {remote_name}. "
-        "Install the same frogzmq release on all machines."
-    )
-
-
-def _parse_config(config: str) -> tuple[dict[str, object], str]:
-    """Split a result of `shared_config` into (options, planning parameters). Both are empty if malformed."""
-    try:
-        values, end = json.JSONDecoder().raw_decode(config)
-    except ValueError:
-        return {}, ""
-    return (values, config[end:].strip()) if isinstance(values, dict) else ({}, "")
-
-
-def _process_text(join: JoinGroup, rank: int) -> str:
-    member = next((member for member in join.members if member.rank == rank), None)
-    return f"process {member.pid} on {member.who.name}" if member is not None else "no process"
+    if local.planning != remote.planning:
+        return (
+            f"the planning parameters are {local.planning} for {local_name} but {remote.planning} for "
+            f"{remote_name}. Install the same frogzmq release on all machines."
+        )
+    return f"{local_name} and {remote_name} have different member lists. Start each rank only once."
 
 
 def _rank_text(join: JoinGroup, rank: int) -> str:
-    return f"rank {rank} ({_process_text(join, rank)})"
+    member = next(member for member in join.members if member.rank == rank)
+    return f"rank {rank} (process {member.pid} on {member.who.name})"
 
 
 class GroupFormation:
@@ -128,9 +84,7 @@ class GroupFormation:
         self.neighbors: dict[int, list[int] | None] = {}  # What each machine's `GroupReady` says.
         self.peers = peers
         self.join = join
-        self._digests = member_prefix_digests(join)
-        self.members_digest = self._digests[-1]
-        self.config = shared_config(join, group.settings)
+        self.terms = terms_of(join, group.settings)
         self.started_at = now
         self.fail_at = now + join.timeout_s
         self.send_at = float("inf")
@@ -138,9 +92,6 @@ class GroupFormation:
         # Maps each machine that sent `GroupReady` to whether it is settled.
         self.ready_hosts: dict[int, bool] = {}
         self.settled = False
-        # A generic error about differing member tables. It is used unless the other machine sends a precise
-        # one.
-        self.pending_mismatch = ""
         # The machines that have been notified that this machine is settled.
         self.notified_hosts: set[int] = set()
 
@@ -165,9 +116,9 @@ class GroupFormation:
         The group fails too, unless it is already settled.
         """
         group = self.group
-        conflict = self._describe_conflict(join)
-        if conflict:
-            text = f"Configuration mismatch in group {group.name!r}: {conflict}"
+        terms = terms_of(join, group.settings)
+        if terms != self.terms:
+            text = self._mismatch_text(terms, _rank_text(join, rank))
             out.append(Fail(group.gid, rank, 0, "Mismatch", text))
             if not self.settled:
                 group.fail(0, "Mismatch", text, now, out)
@@ -182,24 +133,11 @@ class GroupFormation:
                 self.send_at = now
                 self._try_settle(now, out)
 
-    def _describe_conflict(self, join: JoinGroup) -> str:
-        """Describe how a rank's configuration differs from the first local rank's. Empty if they match."""
-        first = self.join
-        config = shared_config(join, self.group.settings)
-        rank_names = [_rank_text(table, table.rank) for table in (first, join)]
-        if join.size != first.size:
-            return _describe_size_mismatch(first.size, rank_names[0], join.size, rank_names[1])
-        if config != self.config:
-            return _describe_config_mismatch(self.config, rank_names[0], config, rank_names[1])
-        if member_prefix_digests(join) != self._digests:
-            tables = [{member.rank: member for member in table.members} for table in (first, join)]
-            rank = next((rank for rank in tables[0] if tables[0][rank] != tables[1].get(rank)), first.rank)
-            processes = [_process_text(table, rank) for table in (first, join)]
-            return (
-                f"rank {rank} is {processes[0]} according to {rank_names[0]}, "
-                f"but {processes[1]} according to {rank_names[1]}."
-            )
-        return ""
+    def _mismatch_text(self, terms: GroupTerms, rank_name: str) -> str:
+        """Return the error for a rank whose terms differ from those of the first local rank."""
+        first_name = _rank_text(self.join, self.join.rank)
+        difference = _describe_difference(self.terms, first_name, terms, rank_name)
+        return f"Configuration mismatch in group {self.group.name!r}: {difference}"
 
     @property
     def all_local_joined(self) -> bool:
@@ -217,19 +155,13 @@ class GroupFormation:
 
     def _ready_message(self) -> GroupReady:
         group = self.group
-        return GroupReady(
-            gid=group.gid_hex,
-            ranks=list(group.hosts[group.my_host].ranks),
-            members=self.members_digest,
-            options=self.config,
-            settled=self.settled,
-            neighbors=self.neighbors.get(group.my_host),
-        )
+        neighbors = self.neighbors.get(group.my_host)
+        return GroupReady(gid=group.gid_hex, terms=self.terms, settled=self.settled, neighbors=neighbors)
 
     def on_ready(self, host: int, message: GroupReady, now: float, out: list[Effect]) -> None:
         """Handle a `GroupReady` from another machine."""
         group = self.group
-        if message.options != self.config or message.members != self.members_digest:
+        if message.terms != self.terms:
             self._on_mismatch(host, message, now, out)
             return
         self.neighbors.setdefault(host, message.neighbors)
@@ -240,31 +172,14 @@ class GroupFormation:
         self._try_settle(now, out)
 
     def _on_mismatch(self, host: int, message: GroupReady, now: float, out: list[Effect]) -> None:
-        """Handle a `GroupReady` whose options or member table differ from this machine's."""
+        """Handle a `GroupReady` whose terms differ from this machine's."""
         group = self.group
-        join = self.join
         peer = group.hosts[host].peer
-        local_name = _rank_text(join, min(group.local_ranks, default=join.rank))
-        remote_name = _rank_text(join, group.hosts[host].ranks[0])
-        if message.members in self._digests[:-1]:
-            text = _describe_size_mismatch(
-                join.size, local_name, self._digests.index(message.members) + 1, remote_name
-            )
-        elif message.options != self.config:
-            text = _describe_config_mismatch(self.config, local_name, message.options, remote_name)
-        else:
-            text = f"{remote_name} and {local_name} have different member lists."
-        text = f"Configuration mismatch in group {group.name!r}: {text}"
+        text = self._mismatch_text(message.terms, _rank_text(self.join, group.hosts[host].ranks[0]))
         if self.settled:  # The group formed with that machine's earlier ranks, so only the late ones fail.
             out.append(Send(peer, GroupFailed(gid=group.gid_hex, seq=0, code="Mismatch", text=clip(text))))
-        elif message.members in self._digests or message.options != self.config:
+        else:
             group.fail(0, "Mismatch", text, now, out)
-        elif not self.pending_mismatch:
-            # The other machine probably has a larger world size. Its table then starts with this machine's
-            # rows, so it can derive this machine's world size from the digest and report both sizes.
-            self.pending_mismatch = text
-            self.fail_at = min(self.fail_at, now + MISMATCH_DETAIL_TIMEOUT_S)
-            out.append(Send(peer, self._ready_message()))
 
     def _try_settle(self, now: float, out: list[Effect]) -> None:
         """Settle and notify the local ranks once all ranks have joined and all machines are reachable."""
@@ -308,13 +223,7 @@ class GroupFormation:
                 f"Group {group.name!r} did not form within {now - self.started_at:.0f} s. "
                 f"Still missing: {self.describe_missing()}."
             )
-            group.fail(
-                0,
-                "Mismatch" if self.pending_mismatch else "DeadlineExceeded",
-                self.pending_mismatch or timeout_text,
-                now,
-                out,
-            )
+            group.fail(0, "DeadlineExceeded", timeout_text, now, out)
         elif now >= self.notice_at:
             self.notice_at = now + NOTICE_INTERVAL_S
             for rank in group.local_ranks:

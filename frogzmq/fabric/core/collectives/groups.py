@@ -201,8 +201,7 @@ class GroupRegistry:
             formation = group.formation
             if formation is None:
                 if not message.settled:  # The sender missed this machine's final `GroupReady`.
-                    ranks = list(group.hosts[group.my_host].ranks)
-                    out.append(Send(peer, message.model_copy(update={"ranks": ranks, "settled": True})))
+                    out.append(Send(peer, message.model_copy(update={"settled": True})))
             elif group.broken and not formation.settled:
                 # The sender may not have known the group yet when the failure was first sent.
                 out.append(Send(peer, group.failure_message()))

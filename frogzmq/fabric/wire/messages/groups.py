@@ -43,12 +43,35 @@ class OpControl(GroupControl):
     seq: U63
 
 
+class GroupOptions(WireModel):
+    """The options that all ranks of a group must agree on."""
+
+    mode: Mode = Field(default=Mode.AUTO, strict=False)
+    order: Order = Field(default=Order.MACHINE, strict=False)
+    receipts: bool = False  #: Keep a receipt of every operation.
+    verify: bool = False  #: Compare the receipts of every operation before releasing its result to a rank.
+    site_order: bool = False
+    """Reduce large tensors site by site, as a team does. The rounding then depends on the measured sites."""
+
+    @property
+    def keeps_receipts(self) -> bool:
+        """Whether results are hashed, both by the peer that holds them and by the ranks that read them."""
+        return self.receipts or self.verify
+
+
+class GroupTerms(WireModel):
+    """Everything that must be equal for all ranks of a group."""
+
+    size: Rank  #: The number of ranks.
+    options: GroupOptions
+    planning: Name  #: The peer's planning parameters as text.
+    members: HexDigest  #: Digest of the member table.
+
+
 class GroupReady(GroupControl, kind=7):
     """All ranks on the sender's machine have joined the group."""
 
-    ranks: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
-    members: HexDigest  #: Digest of the member table that the sender's ranks provided.
-    options: Text  #: The group's options as text. They must be equal on all machines.
+    terms: GroupTerms
     settled: bool  #: Whether the sender has received ``GroupReady`` from every other machine.
     neighbors: HostIndices | None = None
     """As in ``SiteReport``, or None if unknown. It is the same in all messages until the group has formed."""
@@ -89,22 +112,6 @@ class Member(WireModel):
     pid: U32
     host: Name  #: Name of the rank's machine.
     who: Identity  #: Identity of that machine's peer.
-
-
-class GroupOptions(WireModel):
-    """The options that all ranks of a group must agree on."""
-
-    mode: Mode = Field(default=Mode.AUTO, strict=False)
-    order: Order = Field(default=Order.MACHINE, strict=False)
-    receipts: bool = False  #: Keep a receipt of every operation.
-    verify: bool = False  #: Compare the receipts of every operation before releasing its result to a rank.
-    site_order: bool = False
-    """Reduce large tensors site by site, as a team does. The rounding then depends on the measured sites."""
-
-    @property
-    def keeps_receipts(self) -> bool:
-        """Whether results are hashed, both by the peer that holds them and by the ranks that read them."""
-        return self.receipts or self.verify
 
 
 class JoinGroup(WireModel):

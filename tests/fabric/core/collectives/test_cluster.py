@@ -262,6 +262,32 @@ def test_mismatched_options_fail_the_join_on_all_ranks() -> None:
     assert "auto" in str(cluster.errors[0])
 
 
+@pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 2], [1, 1, 1]])
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 0, 1)])
+def test_smaller_world_size_fails_the_join_on_all_ranks(hosts: list[int], order: tuple[int, ...]) -> None:
+    cluster = Cluster(hosts)
+    for rank in order:
+        join = cluster.join_request(rank)
+        if rank == 1:
+            join = join.model_copy(update={"size": 2, "members": join.members[:2]})
+        cluster.host_of[rank].event(RankJoined(ConnId(rank), join))
+    cluster.world.run(lambda: len(cluster.errors) == 3, 10)
+    for rank in range(3):
+        assert isinstance(cluster.errors[rank], Mismatch)
+        assert "2 for rank 1" in str(cluster.errors[rank])
+        assert "3 for rank" in str(cluster.errors[rank])
+
+
+def test_other_process_for_a_rank_fails_the_join_on_all_ranks() -> None:
+    cluster = Cluster([1, 1])
+    join = cluster.join_request(1)
+    members = [join.members[0], join.members[1].model_copy(update={"pid": 77})]
+    cluster.host_of[0].event(RankJoined(ConnId(0), cluster.join_request(0)))
+    cluster.host_of[1].event(RankJoined(ConnId(1), join.model_copy(update={"members": members})))
+    cluster.world.run(lambda: len(cluster.errors) == 2, 10)
+    assert all("different member lists" in str(cluster.errors[rank]) for rank in (0, 1))
+
+
 def test_join_timeout_names_the_machine_that_never_joined() -> None:
     cluster = Cluster([1, 1])
     cluster.host_of[0].event(RankJoined(ConnId(0), cluster.join_request(0)))

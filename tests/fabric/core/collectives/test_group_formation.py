@@ -7,7 +7,7 @@ import random
 from support.simulation.peernet import identity
 
 from frogzmq.base.types import ConnId, PeerId
-from frogzmq.fabric.core.collectives.forming import member_prefix_digests, shared_config
+from frogzmq.fabric.core.collectives.forming import terms_of
 from frogzmq.fabric.core.effects import Fail, NotifyJoined
 from frogzmq.fabric.core.events import LinkReceived, LinkUp, RankJoined, Received
 from frogzmq.fabric.core.peer import PeerCore
@@ -37,20 +37,14 @@ def two_machine_setup() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
         options=GroupOptions(),
         members=members,
     )
-    ready = GroupReady(
-        gid=join.gid,
-        ranks=[1],
-        members=member_prefix_digests(join)[-1],
-        options=shared_config(join, settings),
-        settled=False,
-    )
+    ready = GroupReady(gid=join.gid, terms=terms_of(join, settings), settled=False)
     return b, core, join, ready
 
 
 def test_machine_with_a_different_plan_version_is_rejected_immediately() -> None:
     b, core, join, ready = two_machine_setup()
-    other_options = ready.options.replace(f"rules={PLAN_VERSION}", f"rules={PLAN_VERSION + 1}")
-    ready = ready.model_copy(update={"options": other_options})
+    planning = ready.terms.planning.replace(f"rules={PLAN_VERSION}", f"rules={PLAN_VERSION + 1}")
+    ready = ready.model_copy(update={"terms": ready.terms.model_copy(update={"planning": planning})})
     effects = core.handle(RankJoined(ConnId(1), join), 0.0)
     for message in (Hello(who=b), ready):
         effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
