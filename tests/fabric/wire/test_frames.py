@@ -16,6 +16,7 @@ from frogzmq.fabric.wire import frames, limits
 from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
 from frogzmq.fabric.wire.messages import PROTOCOL, heartbeats
 from frogzmq.fabric.wire.messages.base import Control, Identity, Message
+from frogzmq.fabric.wire.messages.collectives import OpDigests
 from frogzmq.fabric.wire.messages.groups import GroupOptions, GroupTerms, Loss
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
 from frogzmq.fabric.wire.messages.jobs import Participant, ParticipantState, RoundPropose
@@ -191,11 +192,13 @@ def longest_message(cls: type[Control]) -> Control:
         "numbers": [u63] * limits.MESSAGE_ITEMS,
         "chunks": [u32] * limits.WANT_ITEMS,
         "mail": [(rank, u63)] * limits.GROUP_RANKS,
-        "given": [(rank, DIGEST)] * limits.RECEIPT_ROWS,
-        "odd": [(rank, DIGEST)] * limits.RECEIPT_ROWS,
-        "op": DIGEST,
-        "held": DIGEST,
-        "result": DIGEST,
+        "report": OpDigests(
+            descriptor=DIGEST,
+            contributed=[(rank, DIGEST)] * limits.RECEIPT_ROWS,
+            all_parts=DIGEST,
+            result=DIGEST,
+            deviating_ranks=[(rank, DIGEST)] * limits.RECEIPT_ROWS,
+        ),
         "digest": DIGEST,
         "more": False,
         "clock": number,

@@ -36,7 +36,7 @@ from frogzmq.fabric.core.effects import Effect, HashResult, NotifyVerified, Send
 from frogzmq.fabric.core.group_state import GroupState, machine_text
 from frogzmq.fabric.core.plan.model import Plan
 from frogzmq.fabric.wire.limits import RECEIPT_ROWS
-from frogzmq.fabric.wire.messages.collectives import OpReceipt
+from frogzmq.fabric.wire.messages.collectives import OpDigests, OpReceipt
 
 _RECEIPT_HASHER = blake3(derive_key_context="frogzmq 2026 v1 receipt")
 _PARTS_HASHER = blake3(derive_key_context="frogzmq 2026 v1 parts")
@@ -50,49 +50,11 @@ def receipt_digest(seq: int, descriptor: Digest, parts: Sequence[Digest], result
     return Digest(hasher.digest())
 
 
-def digest_parts(roots: Iterable[Digest]) -> Digest:
-    """Combine the root digests of an operation's parts into one digest."""
+def digest_parts(roots: Mapping[int, str]) -> str:
+    """Combine the roots of an operation's parts, by part index, into one digest. All are hexadecimal."""
     hasher = _PARTS_HASHER.copy()
-    hasher.update(b"".join(roots))
-    return Digest(hasher.digest())
-
-
-@dataclass(frozen=True, slots=True)
-class OpDigests:
-    """The digests that one machine reports for one operation. They stay small for any group size."""
-
-    descriptor: Digest
-    contributed: tuple[tuple[int, Digest], ...] = ()  # (part index, root) of each of the machine's own parts.
-    # `digest_parts` of all parts as the machine saw them, or None if it did not see every part.
-    all_parts: Digest | None = None
-    result: Digest | None = None  # The root of the result, or None unless all machines get the same result.
-    # (rank, root) of each of the machine's ranks whose copy of the result differs from the machine's.
-    deviating_ranks: tuple[tuple[int, Digest], ...] = ()
-
-    def to_dict(self) -> dict[str, Any]:
-        """Convert to JSON-compatible values. The keys are the field names of the `OpReceipt` message."""
-        return {
-            "op": self.descriptor.hex(),
-            "given": [(part, root.hex()) for part, root in self.contributed],
-            "held": (self.all_parts or b"").hex(),
-            "result": (self.result or b"").hex(),
-            "odd": [(rank, root.hex()) for rank, root in self.deviating_ranks],
-        }
-
-    @classmethod
-    def from_dict(cls, fields: Mapping[str, Any]) -> OpDigests:
-        """Parse the output of `to_dict`, or the fields of an `OpReceipt`."""
-        return cls(
-            _digest(fields["op"]),
-            tuple((int(part), _digest(root)) for part, root in fields["given"]),
-            _digest(fields["held"]) if fields["held"] else None,
-            _digest(fields["result"]) if fields["result"] else None,
-            tuple((int(rank), _digest(root)) for rank, root in fields["odd"]),
-        )
-
-
-def _digest(text: str) -> Digest:
-    return Digest(bytes.fromhex(text))
+    hasher.update(b"".join(bytes.fromhex(roots[part]) for part in sorted(roots)))
+    return hasher.hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,13 +95,13 @@ def compare(
         return host_divergence("descriptor", outliers, certain=certain)
     part_roots = {part: root for report in reports.values() for part, root in report.contributed}
     if len(part_roots) == num_parts:
-        expected = digest_parts(part_roots[part] for part in sorted(part_roots))
-        outliers = [host for host, report in reports.items() if report.all_parts not in (None, expected)]
+        expected = digest_parts(part_roots)
+        outliers = [host for host, report in reports.items() if report.all_parts not in ("", expected)]
         if outliers:
             return host_divergence("parts", outliers)
     source_host = next((host for host, host_ranks in enumerate(ranks) if source in host_ranks), -1)
     outliers, certain = _find_outliers(
-        {host: report.result for host, report in reports.items() if report.result is not None}, source_host
+        {host: report.result for host, report in reports.items() if report.result}, source_host
     )
     reader_counts = [sum(rank != source for rank in host_ranks) for host_ranks in ranks]
     outvoted = [host for host, report in reports.items() if _is_outvoted(report, reader_counts[host])]
@@ -155,14 +117,14 @@ def _is_outvoted(report: OpDigests, num_readers: int) -> bool:
     """Return whether a machine has several reading ranks that all agree on a result other than its own."""
     rank_roots = {root for _, root in report.deviating_ranks}
     return (
-        report.result is not None
+        bool(report.result)
         and num_readers > 1
         and len(report.deviating_ranks) == num_readers
         and len(rank_roots) == 1
     )
 
 
-def _find_outliers(values: Mapping[int, Digest], source: int = -1) -> tuple[list[int], bool]:
+def _find_outliers(values: Mapping[int, str], source: int = -1) -> tuple[list[int], bool]:
     """Return (hosts that differ from the reference value, whether a reference value exists).
 
     The reference is the value of host `source` if present, or else the most common value. If there is a tie,
@@ -253,7 +215,7 @@ def first_difference(logs: Iterable[Sequence[ReceiptRow]]) -> Difference | None:
         row = next(iter(rows.values()))
         machines = row["machines"]
         op_text = str(row["what"])
-        reports = {host: OpDigests.from_dict(host_row["said"]) for host, host_row in rows.items()}
+        reports = {host: OpDigests.model_validate(rows[host]["said"], strict=False) for host in rows}
         source = int(row["root"]) if row["kind"] == "broadcast" else -1
         divergence = compare([machine["ranks"] for machine in machines], len(row["parts"]), reports, source)
         if divergence is not None:
@@ -396,18 +358,19 @@ class ReceiptLog:
             record.parts |= roots
             record.result = pending.roots.get((0, plan.result_nbytes(my_host)))
             deviating_ranks = [
-                (rank, record.rank_roots[rank])
+                (rank, record.rank_roots[rank].hex())
                 for rank, interval in sorted(pending.intervals.items())
                 if rank in record.rank_roots and record.rank_roots[rank] != pending.roots[interval]
             ]
-            local_parts = [part.index for part in plan.parts if part.host == my_host and part.index in roots]
-            has_all_parts = len(roots) == len(plan.parts)
+            hex_roots = {part: root.hex() for part, root in roots.items()}
+            contributed = [(part, hex_roots[part]) for part in roots if plan.parts[part].host == my_host]
+            shared_result = record.result if plan.descriptor.kind in SHARED_RESULT_KINDS else None
             record.reports[my_host] = OpDigests(
-                plan.descriptor.digest(op.seq),
-                tuple((part, roots[part]) for part in local_parts[:RECEIPT_ROWS]),
-                digest_parts(roots[part] for part in sorted(roots)) if has_all_parts else None,
-                record.result if plan.descriptor.kind in SHARED_RESULT_KINDS else None,
-                tuple(deviating_ranks[:RECEIPT_ROWS]),
+                descriptor=plan.descriptor.digest(op.seq).hex(),
+                contributed=contributed[:RECEIPT_ROWS],
+                all_parts=digest_parts(hex_roots) if len(roots) == len(plan.parts) else "",
+                result=shared_result.hex() if shared_result else "",
+                deviating_ranks=deviating_ranks[:RECEIPT_ROWS],
             )
             record.state = "kept"
             self._enforce_limits(record)
@@ -436,9 +399,9 @@ class ReceiptLog:
             self.send_digests(host, message.seq, out)
         if host in record.reports:
             return
-        report = record.reports[host] = OpDigests.from_dict(vars(message))
-        for part, root in report.contributed:
-            record.parts.setdefault(part, root)
+        record.reports[host] = message.report
+        for part, root in message.report.contributed:
+            record.parts.setdefault(part, Digest(bytes.fromhex(root)))
         self._enforce_limits(record)
         self._compare_reports(record, now, out)
 
@@ -473,9 +436,7 @@ class ReceiptLog:
         record = self.records.get(seq)
         group = self.group
         if record is not None and group.my_host in record.reports:
-            message = OpReceipt(
-                gid=group.gid_hex, seq=seq, ask=ask, **record.reports[group.my_host].to_dict()
-            )
+            message = OpReceipt(gid=group.gid_hex, seq=seq, report=record.reports[group.my_host], ask=ask)
             out.append(Send(group.hosts[host].peer, message))
 
     def request_missing(self, seq: int, out: list[Effect]) -> None:

@@ -201,10 +201,7 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
     receipt = None
     if result and len(known_roots) == len(roots):
         receipt = receipt_digest(record.seq, digest, known_roots, result)
-    own_digests = None
-    if report := record.reports.get(group.my_host):
-        rows = report.to_dict().items()
-        own_digests = {key: list(map(list, row)) if isinstance(row, list) else row for key, row in rows}
+    report = record.reports.get(group.my_host)
     names = [who.name for who in group.identities]
     return {
         "group": group.name,
@@ -227,7 +224,7 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
         "machines": [
             {"name": name, "ranks": list(host.ranks)} for name, host in zip(names, group.hosts, strict=True)
         ],
-        "said": own_digests,
+        "said": report.model_dump(mode="json") if report else None,
     }
 
 

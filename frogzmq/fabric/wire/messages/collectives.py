@@ -34,12 +34,14 @@ from frogzmq.fabric.wire.messages.base import (
     Root,
     SegmentNumber,
     Size,
+    WireModel,
     payload_matches,
 )
 from frogzmq.fabric.wire.messages.groups import GroupControl, HostIndices, OpControl
 
 RoleNumber = Annotated[int, Field(ge=0, le=int(Role.MESSAGE))]
 MaybeTag = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]  #: An operation's tag, or empty.
+ReceiptRows = Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]
 
 
 class OpDescriptor(OpControl, kind=10):
@@ -157,20 +159,21 @@ class BandwidthStart(GroupControl, kind=29):
     first: U63  #: The first operation that is planned with the new table.
 
 
-class OpReceipt(OpControl, kind=17):
-    """The sender's receipt (Merkle roots) for operation ``seq``. See ``core.collectives.receipts``."""
+class OpDigests(WireModel):
+    """The digests (Merkle roots) that one machine reports for one operation."""
 
-    op: HexDigest  #: Digest of the operation's number and descriptor.
-    given: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]
-    """``(part, root digest)`` of each part that the sender contributed."""
-    held: MaybeDigest
-    """Digest over the roots of all parts as the sender observed them; empty if it did not observe all of
-    them.
-    """
-    result: MaybeDigest
-    """Root digest of the sender's result; empty if it has no result that others can compare with."""
-    odd: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]
-    """``(rank, root digest)`` of each local rank whose result differs from the machine's copy."""
+    descriptor: HexDigest  #: Digest of the operation's number and descriptor.
+    contributed: ReceiptRows = []  #: ``(part, root)`` of each of the machine's own parts.
+    all_parts: MaybeDigest = ""  #: Digest of the roots of all parts; empty if it did not see every part.
+    result: MaybeDigest = ""  #: The root of the result; empty unless all machines get the same result.
+    deviating_ranks: ReceiptRows = []
+    """``(rank, root)`` of each of the machine's ranks whose copy of the result differs from the machine's."""
+
+
+class OpReceipt(OpControl, kind=17):
+    """The sender's receipt for operation ``seq``. See ``core.collectives.receipts``."""
+
+    report: OpDigests
     ask: bool = False  #: The sender is missing the receiver's receipt and requests it again.
 
 

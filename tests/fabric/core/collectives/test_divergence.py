@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -11,32 +10,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.base.digests import CHUNK_BYTES, TensorHasher, digest_chunk, tensor_root
-from frogzmq.base.types import Digest
-from frogzmq.fabric.core.collectives.receipts import (
-    OpDigests,
-    compare,
-    describe,
-    digest_parts,
-    receipt_digest,
-)
+from frogzmq.fabric.core.collectives.receipts import compare, describe, digest_parts, receipt_digest
+from frogzmq.fabric.wire.messages.collectives import OpDigests
 
 
-def digest_of(text: str) -> Digest:
-    return digest_chunk(text.encode())
+def digest_of(text: str) -> str:
+    return digest_chunk(text.encode()).hex()
+
+
+def replace(report: OpDigests, **changes: object) -> OpDigests:
+    return report.model_copy(update=changes)
 
 
 OP = digest_of("op")
 SUM = digest_of("sum")
-PARTS = [digest_of(text) for text in "abc"]
+PARTS = dict(enumerate(map(digest_of, "abc")))
 PLACEMENT = (((0, 1), (2,), (3,)), 3)
-AGREEING = {host: OpDigests(OP, ((host, PARTS[host]),), digest_parts(PARTS), SUM) for host in range(3)}
+AGREEING = {
+    host: OpDigests(descriptor=OP, contributed=[(host, root)], all_parts=digest_parts(PARTS), result=SUM)
+    for host, root in PARTS.items()
+}
 NAMES = ["machine ada (ranks 0, 1)", "machine bob (rank 2)", "machine cyd (rank 3)"]
 
 
 def test_no_divergence_if_all_machines_agree() -> None:
     assert compare(*PLACEMENT, AGREEING) is None
     assert (
-        compare(*PLACEMENT, {host: replace(digests, all_parts=None) for host, digests in AGREEING.items()})
+        compare(*PLACEMENT, {host: replace(digests, all_parts="") for host, digests in AGREEING.items()})
         is None
     )
 
@@ -55,7 +55,7 @@ def test_divergent_result_is_attributed_to_its_machine_and_ranks() -> None:
 
 def test_rank_that_received_different_bytes_is_reported_without_its_machine() -> None:
     divergence = compare(
-        *PLACEMENT, {**AGREEING, 0: replace(AGREEING[0], deviating_ranks=((1, digest_of("bad")),))}
+        *PLACEMENT, {**AGREEING, 0: replace(AGREEING[0], deviating_ranks=[(1, digest_of("bad"))])}
     )
     assert divergence is not None
     assert (divergence.aspect, divergence.hosts, divergence.ranks) == ("rank", (), (1,))
@@ -64,7 +64,7 @@ def test_rank_that_received_different_bytes_is_reported_without_its_machine() ->
 
 def test_both_machines_are_reported_if_there_is_no_majority() -> None:
     placement = (((0,), (1,)), 2)
-    reports = {0: OpDigests(OP, result=SUM), 1: OpDigests(OP, result=digest_of("bad"))}
+    reports = {0: OpDigests(descriptor=OP, result=SUM), 1: OpDigests(descriptor=OP, result=digest_of("bad"))}
     divergence = compare(*placement, reports)
     assert divergence is not None
     assert (divergence.ranks, divergence.certain) == ((0, 1), False)
@@ -77,30 +77,33 @@ def test_both_machines_are_reported_if_there_is_no_majority() -> None:
 def test_machine_is_reported_if_all_of_its_ranks_disagree_with_it() -> None:
     """This happens if the machine's copy of the result changes after the ranks have read it."""
     placement = (((0, 1, 2),), 3)
-    deviating = tuple((rank, SUM) for rank in range(3))
-    divergence = compare(*placement, {0: OpDigests(OP, result=digest_of("bad"), deviating_ranks=deviating)})
+    deviating = [(rank, SUM) for rank in range(3)]
+    divergence = compare(
+        *placement, {0: OpDigests(descriptor=OP, result=digest_of("bad"), deviating_ranks=deviating)}
+    )
     assert divergence is not None
     assert (divergence.aspect, divergence.hosts) == ("result", (0,))
 
 
 def test_receipt_digest_is_stable_and_depends_on_every_input() -> None:
     """Machines compare receipts with each other, so changing this digest requires a new protocol version."""
-    digest = receipt_digest(7, OP, PARTS, SUM)
+    op, total, unrelated, *parts = (
+        digest_chunk(text) for text in (b"op", b"sum", b"other", b"a", b"b", b"c")
+    )
+    digest = receipt_digest(7, op, parts, total)
     assert digest.hex() == "223196fd42add2e60756fe55de965c395315fc0cf4706f7883ddf3ddb11e1fbe"
     others = [
-        (8, OP, PARTS, SUM),
-        (7, digest_of("other"), PARTS, SUM),
-        (7, OP, PARTS[:2], SUM),
-        (7, OP, PARTS, OP),
-        (7, OP, [PARTS[0], OP, PARTS[2]], SUM),
+        (8, op, parts, total),
+        (7, unrelated, parts, total),
+        (7, op, parts[:2], total),
+        (7, op, parts, op),
+        (7, op, [parts[0], op, parts[2]], total),
     ]
     assert len({digest, *(receipt_digest(*other) for other in others)}) == 6
 
 
 def test_machine_that_reduced_the_wrong_contributions_is_reported() -> None:
-    wrong = replace(
-        AGREEING[2], all_parts=digest_parts([digest_of("A"), *PARTS[1:]]), result=digest_of("bad")
-    )
+    wrong = replace(AGREEING[2], all_parts=digest_parts(PARTS | {0: digest_of("A")}), result=digest_of("bad"))
     divergence = compare(*PLACEMENT, {**AGREEING, 2: wrong})
     assert divergence is not None
     assert (divergence.aspect, divergence.hosts) == ("parts", (2,))
