@@ -133,16 +133,6 @@ def _slower(uplink: float, downlink: float) -> float:
     return min((rate for rate in (uplink, downlink) if rate > 0), default=0.0)
 
 
-@dataclass(slots=True)
-class TableOffer:
-    """The coordinator's record of a proposed table that has not taken effect yet."""
-
-    version: int
-    rates: list[float]
-    site_of: tuple[int, ...]
-    holds: dict[int, int]  # Maps each machine that has responded to the first operation that it holds back.
-
-
 class GroupPlans:
     """The bandwidth tables and cached plans of one group on one machine.
 
@@ -163,11 +153,10 @@ class GroupPlans:
         # Two machines keep each other's links busy with chunks of any size, so they count as a LAN.
         self._is_lan = len(declared) <= 2
         self.hold_from: float = math.inf  # The first operation that must wait for the next table.
-        self._offered_sites: tuple[int, ...] = ()  # The sites of that table.
         self.deadline = math.inf
-        self._offer: TableOffer | None = None  # On the coordinator, the proposal in progress.
-        # On the other machines, the proposal in progress.
-        self._received_offer: BandwidthProposal | None = None
+        self._offer: BandwidthProposal | None = None  # The proposed table that has not taken effect yet.
+        # On the coordinator, the first operation that each machine holds back for it, by host index.
+        self._holds: dict[int, int] = {}
         self._reported_rate = 0.0
         self._reported_at = -math.inf
         self._next_table_at = -math.inf
@@ -244,9 +233,9 @@ class GroupPlans:
 
     def must_hold(self, seq: int, descriptor: Descriptor) -> bool:
         """Return whether an operation must wait until the next table takes effect."""
-        if seq < self.hold_from:
+        if self._offer is None or seq < self.hold_from:
             return False
-        if self._offered_sites != self.tables[-1].site_of:
+        if tuple(self._offer.sites) != self.tables[-1].site_of:
             return True
         mode = self.group.options.mode
         small_bytes = self.group.settings.small_bytes
@@ -354,7 +343,9 @@ class GroupPlans:
 
     def _propose(self, rates: list[float], site_of: tuple[int, ...], now: float, out: list[Effect]) -> None:
         self._worthwhile_since = math.inf
-        self._offer = TableOffer(self.tables[-1].version + 1, rates, site_of, {0: self._start_hold(site_of)})
+        version = self.tables[-1].version + 1
+        offer = BandwidthProposal(gid=self.group.gid_hex, version=version, rates=rates, sites=list(site_of))
+        self._holds = {0: self._start_hold(offer)}
         self._send_pending(now, out)
 
     def _measured_rates(self) -> list[float]:
@@ -396,9 +387,9 @@ class GroupPlans:
             return True
         return gains_enough(rates, current.shares, shares)
 
-    def _start_hold(self, site_of: tuple[int, ...]) -> int:
+    def _start_hold(self, offer: BandwidthProposal) -> int:
         """Start holding back operations that depend on the table, and return the first number affected."""
-        self._offered_sites = site_of
+        self._offer = offer
         self.hold_from = first_seq = max(self.group.next_seq_by_rank.values(), default=1)
         return first_seq
 
@@ -406,20 +397,13 @@ class GroupPlans:
         """Send or retransmit the coordinator's proposal, or this machine's response to it."""
         self.deadline = now + RETRANSMIT_INTERVAL_S
         group = self.group
-        if self._offer is not None:
-            message = BandwidthProposal(
-                gid=group.gid_hex,
-                version=self._offer.version,
-                rates=self._offer.rates,
-                sites=list(self._offer.site_of),
-            )
-            for index, host in enumerate(group.hosts):
-                if index not in self._offer.holds:
-                    out.append(Send(host.peer, message))
-        elif self._received_offer is not None:
-            response = BandwidthHold(
-                gid=group.gid_hex, version=self._received_offer.version, first=int(self.hold_from)
-            )
+        offer = self._offer
+        if offer is None:
+            return
+        if group.my_host == 0:
+            out.extend(Send(host.peer, offer) for i, host in enumerate(group.hosts) if i not in self._holds)
+        else:
+            response = BandwidthHold(gid=group.gid_hex, version=offer.version, first=int(self.hold_from))
             out.append(Send(group.hosts[0].peer, response))
 
     def _on_offer(self, message: BandwidthProposal, now: float, out: list[Effect]) -> None:
@@ -427,9 +411,8 @@ class GroupPlans:
         rate_indices = message.sites or hosts
         if len(rate_indices) != len(hosts) or set(rate_indices) != set(range(len(message.rates))):
             return
-        if self._received_offer is None and message.version > self.tables[-1].version:
-            self._received_offer = message
-            self._start_hold(tuple(message.sites))
+        if self._offer is None and message.version > self.tables[-1].version:
+            self._start_hold(message)
         # This machine may have missed the `BandwidthStart` of an older proposal. It then repeats its response
         # to that proposal, and the coordinator replies with the missing `BandwidthStart`.
         self._send_pending(now, out)
@@ -439,41 +422,42 @@ class GroupPlans:
         offer = self._offer
         current = self.tables[-1]
         if offer is not None and message.version == offer.version:
-            offer.holds[host] = message.first
+            self._holds[host] = message.first
             return self._try_commit(offer, now, out)
         if message.version == current.version:  # The sender missed the `BandwidthStart`.
             start = BandwidthStart(gid=self.group.gid_hex, version=current.version, first=current.first_seq)
             out.append(Send(self.group.hosts[host].peer, start))
         return False
 
-    def _try_commit(self, offer: TableOffer, now: float, out: list[Effect]) -> bool:
+    def _try_commit(self, offer: BandwidthProposal, now: float, out: list[Effect]) -> bool:
         """Activate the proposed table if every machine has responded, and return whether it was activated.
 
         Machines that have closed the group do not need to respond.
         """
         group = self.group
         if any(
-            i not in offer.holds and group.host_watermarks[i] < FINAL_WATERMARK
+            i not in self._holds and group.host_watermarks[i] < FINAL_WATERMARK
             for i in range(len(group.hosts))
         ):
             return False
-        first_seq = max(offer.holds.values())
+        first_seq = max(self._holds.values())
         start = BandwidthStart(gid=group.gid_hex, version=offer.version, first=first_seq)
         out.extend(Send(other.peer, start) for other in group.hosts[1:])
         self._next_table_at = now + MIN_TABLE_INTERVAL_S
-        self._activate(BandwidthTable(offer.version, first_seq, offer.rates, offer.site_of), out)
+        self._activate(offer, first_seq, out)
         return True
 
     def _on_start(self, message: BandwidthStart, out: list[Effect]) -> bool:
         """Handle a `BandwidthStart` from the coordinator. Returns True if the table took effect."""
-        offer = self._received_offer
+        offer = self._offer
         if offer is None or offer.version != message.version or message.first < self.hold_from:
             return False
-        self._activate(BandwidthTable(offer.version, message.first, offer.rates, tuple(offer.sites)), out)
+        self._activate(offer, message.first, out)
         return True
 
-    def _activate(self, table: BandwidthTable, out: list[Effect]) -> None:
-        """Make `table` the current table, and drop the tables that no operation can still use."""
+    def _activate(self, offer: BandwidthProposal, first_seq: int, out: list[Effect]) -> None:
+        """Make the proposed table current, and drop the tables that no operation can still use."""
+        table = BandwidthTable(offer.version, first_seq, offer.rates, tuple(offer.sites))
         successors = [*self.tables[1:], table]
         kept = [
             old
@@ -488,19 +472,19 @@ class GroupPlans:
 
     def _release_hold(self) -> None:
         self.hold_from = self.deadline = math.inf
-        self._offer = self._received_offer = None
+        self._offer = None
 
     def tick(self, now: float, out: list[Effect]) -> bool:
         """Evaluate new rates or retransmit pending messages. Returns True if held operations can resume."""
         if now < self.deadline:
             return False
-        if self._offer is not None and self._try_commit(self._offer, now, out):
+        if self._offer is None:
+            self._maybe_propose(now, out)
+            return False
+        if self.group.my_host == 0 and self._try_commit(self._offer, now, out):
             return True
-        if self._received_offer is not None and self.group.host_watermarks[0] >= FINAL_WATERMARK:
+        if self.group.my_host != 0 and self.group.host_watermarks[0] >= FINAL_WATERMARK:
             self._release_hold()
             return True
-        if self._offer is None and self._received_offer is None:
-            self._maybe_propose(now, out)
-        else:
-            self._send_pending(now, out)
+        self._send_pending(now, out)
         return False
