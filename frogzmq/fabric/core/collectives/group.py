@@ -85,7 +85,7 @@ class Group(GroupState):
         super().__init__(join, me, settings)
         self.formation: GroupFormation | None = None
         """The formation handshake, or None once it has finished."""
-        self.messages = GroupMessages(self, flow_control, self._fail_from_next_op)
+        self.messages = GroupMessages(self, flow_control)
         self.receipts = ReceiptLog(self) if join.options.keeps_receipts else None
         self.repairs = Repairs(self, self.receipts, flow_control, stats, last_chunk_at)
         self.plans = GroupPlans(self, site_finder)
@@ -326,14 +326,10 @@ class Group(GroupState):
 
     def on_chunk_rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
         """Handle a chunk that does not match its digest."""
-        if header.role == Role.MESSAGE:
-            text = ""
-            if not self.messages.closed:
-                text = self.messages.receiver.on_chunk_rejected(peer, header, now, out)
-            if text:
-                self._fail_from_next_op("IntegrityError", text, now, out)
-            return
-        self.repairs.on_corrupt_chunk(peer, header, now, out)
+        if header.role != Role.MESSAGE:
+            self.repairs.on_corrupt_chunk(peer, header, now, out)
+        elif not self.messages.closed:
+            self.messages.receiver.on_chunk_rejected(peer, header, now, out)
 
     def on_repair(self, host: int, message: RepairMessage, now: float, out: list[Effect]) -> None:
         """Handle another machine's message about missing chunks."""
@@ -510,10 +506,6 @@ class Group(GroupState):
         return watermark
 
     # ------------------------------------------------------------------------- failure
-    def _fail_from_next_op(self, code: str, text: str, now: float, out: list[Effect]) -> None:
-        """Fail the group from its next operation onward, because a point-to-point message failed."""
-        self.fail(self.next_op, code, text, now, out)
-
     def fail(
         self,
         seq: int,

@@ -17,7 +17,6 @@ the group's messages. A rank that leaves cleanly fails only the sends and receiv
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from frogzmq.base.text import list_some, plural
@@ -40,18 +39,13 @@ from frogzmq.fabric.wire.messages.point_to_point import (
 DELIVERY_STEP_BYTES = 2 << 20  # A receiving rank is notified of progress in steps of this size.
 MAX_SHOWN = 64  # The maximum number of pending sends and receives in a snapshot.
 PointToPointControl: TypeAlias = MessageOffer | MessageWant | MessageAck | MessageAckRequest | MessageLost
-FailGroup: TypeAlias = Callable[[str, str, float, list[Effect]], None]
 
 
 class GroupMessages:
-    """All point-to-point messages of a group on this machine.
+    """All point-to-point messages of a group on this machine."""
 
-    `fail` is a callback that fails the group. It takes an error code, an error message, `now` and `out`.
-    """
-
-    def __init__(self, group: GroupState, flow_control: FlowControl, fail: FailGroup) -> None:
+    def __init__(self, group: GroupState, flow_control: FlowControl) -> None:
         self.group = group
-        self._fail = fail
         local_ranks = group.hosts[group.my_host].ranks
         self.queues = {rank: MatchingQueue() for rank in local_ranks}
         self.sender = MessageSender(group, flow_control)
@@ -196,7 +190,7 @@ class GroupMessages:
                 f"recv for {receive.size} bytes of {receive.dtype}. The tensors passed to send and recv "
                 "must have the same dtype and size."
             )
-            self._fail("Mismatch", text, now, out)
+            group.fail(group.next_op, "Mismatch", text, now, out)
             return
         self.matched[receive.rank, receive.receive_number] = message
         if not message.sent_locally and not message.complete:

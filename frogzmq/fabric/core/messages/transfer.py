@@ -465,23 +465,24 @@ class MessageReceiver(MessagePairs):
 
     def on_chunk_rejected(
         self, peer: PeerId, header: ChunkHeader, now: float, out: list[effects.Effect]
-    ) -> str:
-        """Request a corrupted chunk again. Returns an error message, which is empty while retries remain."""
+    ) -> None:
+        """Request a corrupted chunk again, or fail the group if it keeps arriving corrupted."""
         if not self.accepts(peer, header):
-            return ""
+            return
+        group = self.group
         dst, number = split_seq(header.seq)
         rejects = self.pair(header.part, dst).corrupt_copies
         count = rejects[number, header.index] = rejects.get((number, header.index), 0) + 1
-        if count >= MAX_CORRUPT_COPIES:
-            host = self.group.machine_text(self.group.host_of[peer])
-            return (
-                f"A chunk of message {number} from rank {header.part} to rank {dst} arrived corrupted "
-                f"{MAX_CORRUPT_COPIES} times from {host}. Check that machine's memory, disk and network."
-            )
-        self._send_want(
-            MessageKey(self.group.gid, header.part, dst, number), [header.index], out, arrived=True
+        if count < MAX_CORRUPT_COPIES:
+            key = MessageKey(group.gid, header.part, dst, number)
+            self._send_want(key, [header.index], out, arrived=True)
+            return
+        host = group.machine_text(group.host_of[peer])
+        text = (
+            f"A chunk of message {number} from rank {header.part} to rank {dst} arrived corrupted "
+            f"{MAX_CORRUPT_COPIES} times from {host}. Check that machine's memory, disk and network."
         )
-        return ""
+        group.fail(group.next_op, "IntegrityError", text, now, out)
 
     def fetch(self, message: RankMessage, now: float, out: list[effects.Effect]) -> None:
         """Queue the download of a message that a receive has matched."""
