@@ -561,10 +561,10 @@ class PeerCore:
             "peers": self.peers.snapshot(now),
             "groups": [group_snapshot(group, now) for group in self.groups.values()],
             "past_groups": list(self._groups.closed_snapshots),
-            "swarm": self.membership.snapshot(now),
+            "swarm": self.membership.snapshot(),
             "jobs": self.jobs.snapshot(now),
             "teams": self.jobs.teams.snapshot(now),
-            "stores": self.jobs.key_value_snapshot(),
+            "stores": list(self.jobs.rounds),  # Each running round has a key-value store.
             "transfer": self.flow_control.snapshot(),
             "counters": counters,
         }

@@ -142,21 +142,12 @@ class Swim:
             if suspected and peer in self.members.monitored and self.members.has_identity(peer):
                 self.detector.probe(peer, now)
 
-    def snapshot(self, now: float) -> list[dict[str, Any]]:
-        """Return one row per member for the status snapshot.
-
-        The key ``watched`` is whether this peer monitors the member, and ``spot`` holds its network
-        coordinates.
-        """
+    def snapshot(self) -> list[dict[str, Any]]:
+        """Return one status row per member. The key ``watched`` is whether this peer monitors it."""
         rows = []
         states = ("alive", "suspect", "dead", "left")
         for peer, member in self.members.records.items():
             departure = self.members.gone.get(peer)
-            coordinates = (
-                self.detector.coordinates
-                if peer == self.me
-                else self.detector.member_coordinates.get(peer, (None,))[0]
-            )
             suspicion = self.dissemination.suspects.get(peer)
             row = {
                 "peer": peer,
@@ -168,11 +159,10 @@ class Swim:
                 "watched": peer in self.members.monitored,
                 "rtt_s": self.detector.rtts.get(peer),
                 "estimated_rtt_s": self.detector.estimate(peer) if peer != self.me else None,
-                "spot": list(coordinates) if coordinates is not None else None,
                 "reason": "",
             }
             if member.status > SUSPECT and departure is not None:
-                row |= {"reason": departure.reason, "gone_s": now - departure.at}
+                row["reason"] = departure.reason
             elif suspicion is not None:
                 row["reason"] = f"suspected by {', '.join(suspicion.accusers)}"
             rows.append(row)
@@ -384,11 +374,11 @@ class Membership:
             # The link became needed after the request, but the other side has already dropped this peer.
             out.append(SendOnLink(event.endpoint, Hello(who=self.me)))
 
-    def snapshot(self, now: float) -> dict[str, Any]:
+    def snapshot(self) -> dict[str, Any]:
         """Return the membership status. ``living`` counts the live members, and ``pace`` names the timing."""
         return {
             "living": self.members.live_count,
             "pace": self.swim.runtime.timing.name,
             "health": self.swim.runtime.health_score,
-            "members": self.swim.snapshot(now),
+            "members": self.swim.snapshot(),
         }

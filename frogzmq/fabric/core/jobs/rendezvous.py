@@ -754,20 +754,6 @@ class Jobs:
         ]
         self.deadline = min(times)
 
-    def key_value_snapshot(self) -> list[dict[str, object]]:
-        """Return one status row per running round, with the size of this machine's part of its store."""
-        return [
-            {
-                "job": round_.message.job,
-                "round": round_.message.round[:8],
-                "machines": len(round_.message.peers),
-                "left": len(round_.departed),
-                "keys": len(round_.store.owned.values),
-                "bytes": round_.store.owned.total_bytes,
-            }
-            for round_ in self.rounds.values()
-        ]
-
     def snapshot(self, now: float) -> list[dict[str, object]]:
         """Return one status row per job record. ``heard_s_ago`` is the time since the record arrived."""
         return [

@@ -54,12 +54,11 @@ class RankMessage:
     offered: bool = False  # Sender: a `MessageOffer` was sent.
     # Sender: chunks may be sent, either eagerly or because they were requested.
     cleared_to_send: bool = False
-    payload_requested: bool = False  # `RequestPayload` was sent to the local sending rank.
+    payload_requested: bool = False  # Sender: `RequestPayload` was sent to the local sending rank.
     # The bytes that the message uses in the receiver's buffer for eager (unrequested) messages, or 0.
     eager_cost: int = 0
     # Receiver: one flag per chunk. None while no buffer is allocated.
     chunk_received: bytearray | None = None
-    chunks_left: int = 0  # Receiver: the number of missing chunks.
     first_missing_chunk: int = 0  # Receiver: the index of the first missing chunk.
     repair_at: float = float("inf")
     repair_delay_s: float = 0.0

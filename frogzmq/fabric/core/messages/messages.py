@@ -199,7 +199,6 @@ class GroupMessages:
         if message.ready_bytes >= 0:
             self._deliver(message, receive, now, out)
         elif message.size > INLINE_BYTES:
-            message.payload_requested = True
             out.append(effects.RequestPayload(key))
         elif self.queues[receive.rank].full:
             self.queues[receive.rank].backlog.append(message)
@@ -208,7 +207,7 @@ class GroupMessages:
 
     def _request_inline_payload(self, message: RankMessage, queue: MatchingQueue, out: list[Effect]) -> None:
         """Reserve an inline slot at the receiving rank, and request the payload from the sending rank."""
-        message.payload_requested = message.reserved = True
+        message.reserved = True
         queue.inline_sent += 1
         out.append(effects.RequestPayload(message.key))
 
@@ -397,8 +396,6 @@ class GroupMessages:
         return {
             "sent": self.sent,
             "received": self.received,
-            "repairs_asked": self.receiver.repairs,
-            "repairs_answered": self.sender.repairs,
             "waiting": [_snapshot_row(entry, now) for entry in pending[:MAX_SHOWN]],
             "waits": len(pending),
         }

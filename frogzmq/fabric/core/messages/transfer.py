@@ -76,7 +76,6 @@ class MessagePairs:
         self.flow_control = flow_control
         self.pairs: dict[tuple[int, int], RankPair] = {}
         self.deadline = float("inf")
-        self.repairs = 0  # Chunks that were requested again (receiver) or retransmitted (sender).
 
     def peer(self, rank: int) -> PeerId:
         return PeerId(self.group.members[rank].who.peer)
@@ -213,7 +212,6 @@ class MessageSender(MessagePairs):
         if index in message.digests and not self.flow_control.is_pending(
             self.peer(key.dst), key.gid, seq, chunk, now, arrived=arrived
         ):
-            self.repairs += 1
             self._push(message, index, out)
 
     def on_want(self, want: MessageWant, now: float, out: list[effects.Effect]) -> None:
@@ -433,14 +431,13 @@ class MessageReceiver(MessagePairs):
                 self.queue.remove(message)
             return message
         message.chunk_received[header.index] = 1
-        message.chunks_left -= 1
         message.repair_at = now + self.group.settings.repair_after_s
         if header.index != message.first_missing_chunk:
             return None
         gap = message.chunk_received.find(0, header.index)
         message.first_missing_chunk = message.num_chunks if gap < 0 else gap
         message.ready_bytes = min(message.first_missing_chunk * self.group.settings.chunk_bytes, message.size)
-        if message.chunks_left == 0:
+        if gap < 0:
             self._finish(message, now, out)
         return message
 
@@ -497,7 +494,7 @@ class MessageReceiver(MessagePairs):
             message = self.queue.popleft()
             self.fetching_bytes += message.size
             chunk_bytes = self.group.settings.chunk_bytes
-            message.num_chunks = message.chunks_left = max(1, -(-message.size // chunk_bytes))
+            message.num_chunks = max(1, -(-message.size // chunk_bytes))
             message.chunk_received = bytearray(message.num_chunks)
             message.repair_delay_s = self.group.settings.repair_after_s
             message.repair_at = now + message.repair_delay_s
@@ -510,7 +507,6 @@ class MessageReceiver(MessagePairs):
         self, key: MessageKey, chunks: list[int], out: list[effects.Effect], *, arrived: bool = False
     ) -> None:
         """Ask the sender to start sending a message, and to retransmit the listed `chunks`."""
-        self.repairs += len(chunks)
         if chunks:
             self.flow_control.send_credit(self.peer(key.src), out)
         gid = self.group.gid_hex

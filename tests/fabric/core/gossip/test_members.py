@@ -52,7 +52,7 @@ class SeededCluster(Cluster):
     def members(self, name: str) -> dict[str, dict]:
         """Return a peer's member list, keyed by name."""
         membership = self.peers[name].core.membership
-        return {row["name"]: row for row in membership.snapshot(self.world.now)["members"]}
+        return {row["name"]: row for row in membership.snapshot()["members"]}
 
     def check(self) -> None:
         for peer in self.peers.values():
