@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
@@ -75,9 +76,11 @@ class LocalPlan:
         self.sources_per_piece = [len(piece_sources) for piece_sources in sources]
         # Pieces that are reduced or received here.
         self.num_local_pieces = sum(self.reduces) + sum(self.receives)
-        source_parts = (part for part, _ in chain(self.prefix_of, *sources) if part < len(plan.parts))
+        inputs = list(chain(self.prefix_of, *sources))  # Each (part, span) that this machine computes with.
+        remote_inputs = [chunk for chunk in inputs if plan.origin(Role.PART, *chunk) != my_host]
+        self.incoming_bytes = self._size_of(remote_inputs)
         # For each part, the number of its chunks that are needed here.
-        self.chunks_per_part = dict(Counter(source_parts))
+        self.chunks_per_part = dict(Counter(part for part, _ in inputs if part < len(plan.parts)))
         # The number of parts that must each supply a chunk before any output is delivered to a rank. A piece
         # that is reduced from all parts proves that all ranks called the same operation. A gathered or
         # scattered piece proves it for only one part.
@@ -103,6 +106,11 @@ class LocalPlan:
         self.initial_next_span = {part.index: 0 for part in local_parts}
         self._init_fast_paths(plan, local_parts, ranks)
         self._init_hashes()
+
+    def _size_of(self, chunks: Iterable[tuple[int, int]]) -> int:
+        """Return the total size in bytes of these (part, span) chunks."""
+        bounds = (self.plan.chunk_bounds(Role.PART, *chunk) for chunk in chunks)
+        return sum(stop - start for start, stop in bounds)
 
     def _init_hashes(self) -> None:
         plan = self.plan
@@ -209,11 +217,11 @@ class LocalPlan:
         These are received part chunks, prefixes, and pieces that are reduced only for other machines.
         """
         plan = self.plan
-        retained = self.plan.incoming_bytes[self.my_host]
-        kept = [plan.chunk_bounds(Role.PART, *prefix) for prefix in self.inputs_per_prefix]
+        retained = self.incoming_bytes + self._size_of(self.inputs_per_prefix)
         if not plan.needs_result(self.my_host):
-            kept += [plan.bounds(piece) for piece, reduces in enumerate(self.reduces) if reduces]
-        return retained + sum(stop - start for start, stop in kept)
+            kept = [plan.bounds(piece) for piece, reduces in enumerate(self.reduces) if reduces]
+            retained += sum(stop - start for start, stop in kept)
+        return retained
 
     def _group_readers(self) -> tuple[tuple[ReaderGroup, ...], bytes | list[int]]:
         """Group the local ranks by the interval that they read.

@@ -170,27 +170,6 @@ class Plan:
         root = self.descriptor.root
         return next((i for i, host in enumerate(self.hosts) if root in host.ranks), -1)
 
-    @cached_property
-    def incoming_bytes(self) -> tuple[int, ...]:
-        """For each machine, the total size in bytes of the part chunks it receives from other machines."""
-        totals = [0] * len(self.hosts)
-        if self.routes:
-            for piece in range(self.num_pieces):
-                for part, span in self.chunks(piece):
-                    start, stop = self.chunk_bounds(Role.PART, part, span)
-                    for host in self.part_targets(part, span):
-                        totals[host] += stop - start
-            return tuple(totals)
-        remote_parts = [sum(part.host != host for part in self.parts) for host in range(len(self.hosts))]
-        for piece in range(self.num_pieces):
-            start, stop = self.bounds(piece)
-            for host in self.reducers(piece):
-                remote_sources = remote_parts[host]
-                if self.fan_in != len(self.parts):
-                    remote_sources = int(self.parts[self.sources(piece)[0][0]].host != host)
-                totals[host] += (stop - start) * remote_sources
-        return tuple(totals)
-
     @property
     def is_replicated(self) -> bool:
         """Whether every machine needs every part chunk."""

@@ -12,6 +12,7 @@ from support.ranks.samples import cells, sample
 
 from frogzmq.base.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
 from frogzmq.fabric.core.plan.build import make_plan
+from frogzmq.fabric.core.plan.local import LocalPlan
 from frogzmq.fabric.core.plan.model import Plan, make_hosts
 from frogzmq.fabric.reduce.kernels import reduce_into
 
@@ -78,7 +79,7 @@ def test_each_machine_receives_only_the_bytes_it_needs_and_only_once(plan, seed)
         else:
             blocks = [descriptor.block_sizes(part.ranks[0], world_size) for part in remote_parts]
             needed_bytes = sum(row[rank] for row in blocks for rank in host.ranks)
-        assert executor.received[index] == needed_bytes == plan.incoming_bytes[index]
+        assert executor.received[index] == needed_bytes == LocalPlan(plan, index).incoming_bytes
 
 
 @settings(max_examples=100, deadline=None)
