@@ -53,6 +53,8 @@ MAX_RECENT_OPS = 8
 """The number of closed operations for which `peek` shows the arrival order of the contributions."""
 MAX_COMPARED_CALLS = 8
 """If two machines' tags differ, they compare this many earlier calls to name the one that differed."""
+MIN_LINGER_S = 30.0
+"""An unfinished group stays open at least this long after its last local rank has left."""
 
 
 class Group(GroupState):
@@ -91,8 +93,8 @@ class Group(GroupState):
         self.plans = GroupPlans(self, site_finder)
         self.call_log = CallLog()
         self.stragglers = StragglerTracker()
-        self.left_at = 0.0
-        """The time at which the last local rank left, if other machines still needed the group's data."""
+        self.left_at = math.inf
+        """The time at which the last local rank left, or infinity until then."""
         self.ops_done = 0
         self.recent: deque[tuple[int, Op]] = deque(maxlen=MAX_RECENT_OPS)
         self.completed_out_of_order: set[int] = set()
@@ -745,6 +747,8 @@ class Group(GroupState):
     def deadline(self) -> float:
         """The time at which `tick` must run next."""
         at = min(self.send_watermark_at, self.repairs.deadline, self.messages.deadline, self.plans.deadline)
+        if self.left_at < math.inf:
+            at = min(at, self.close_at)
         return at if self.formation is None else min(at, self.formation.deadline)
 
     def tick(self, now: float, out: list[Effect]) -> None:
@@ -785,6 +789,14 @@ class Group(GroupState):
     def finished(self) -> bool:
         """Whether this machine has no work left for the group."""
         return self.all_ranks_left and not self.ops and not self.messages.sender.has_undelivered
+
+    @property
+    def close_at(self) -> float:
+        """The time at which a group without local ranks is closed, even if it has not finished."""
+        has_other_ranks = len(self.departed_ranks) < self.size
+        if self.messages.sender.has_undelivered or (self.ops and has_other_ranks):
+            return self.left_at + max(self.timeout_s, MIN_LINGER_S)  # A slow link can take minutes.
+        return self.left_at + MIN_LINGER_S
 
     def close(self, out: list[Effect]) -> None:
         """Close the group and its remaining operations, and send the final watermark to all machines."""

@@ -29,8 +29,6 @@ EARLY_READY_TTL_S = 300.0
 MAX_FAILED_GROUPS = 256  # Limits the errors of failed groups that are kept.
 MAX_PAST_RECEIPTS = 8  # Limits the closed groups whose receipts are kept.
 MAX_PAST_GROUPS = 8  # Limits the closed groups that `peek` shows.
-LINGER_CHECK_INTERVAL_S = 30.0
-"""How often to check whether other machines still need a group that has no local ranks left."""
 
 AddPeer: TypeAlias = Callable[[Identity, float, list[Effect]], None]
 
@@ -68,8 +66,6 @@ class GroupRegistry:
         self.site_finder = SiteFinder(peers)
         self._early_ready: dict[str, tuple[float, dict[PeerId, GroupReady]]] = {}
         """Maps the hex id of a group with no local rank yet to (first arrival time, messages by sender)."""
-        self._lingering: dict[GroupId, float] = {}
-        """Maps each group that stays open only for other machines to the time of its next check."""
         self._failed: dict[str, GroupFailed] = {}
         """Errors of groups that never formed or had an internal error. Ranks that join later receive them."""
         self._undelivered_failures: dict[tuple[str, str], GroupFailed] = {}
@@ -264,19 +260,13 @@ class GroupRegistry:
         """Close a group whose local ranks have all left, as soon as other machines no longer need it."""
         if not group.all_ranks_left or group.gid not in self.groups:
             return
-        if group.finished:
-            self._drop(group.gid, out)
-        elif group.gid not in self._lingering:
-            group.left_at = now
-            self._lingering[group.gid] = now + LINGER_CHECK_INTERVAL_S
-            self._expire_at = min(self._expire_at, now + LINGER_CHECK_INTERVAL_S)
+        group.left_at = min(group.left_at, now)
+        if group.finished or now >= group.close_at:
+            self._drop(group, out)
 
-    def _drop(self, gid: GroupId, out: list[Effect]) -> None:
+    def _drop(self, group: Group, out: list[Effect]) -> None:
         """Close a group, and keep the receipts, snapshot and errors that may still be requested."""
-        self._lingering.pop(gid, None)
-        group = self.groups.pop(gid, None)
-        if group is None:
-            return
+        del self.groups[group.gid]
         if group.receipts is not None:
             self.closed_with_receipts.append(group)
         snapshot = summary_snapshot(group)
@@ -315,25 +305,13 @@ class GroupRegistry:
 
         self._for_each_group(tick_group, now, out)
         if now >= self._expire_at:
-            self._expire(now, out)
+            self._expire_early_ready(now)
 
-    def _expire(self, now: float, out: list[Effect]) -> None:
-        """Close lingering groups that are unneeded or timed out, and drop old `GroupReady` messages."""
-        for gid in [gid for gid, at in self._lingering.items() if now >= at]:
-            group = self.groups.get(gid)
-            needed = group is not None and (
-                group.messages.sender.has_undelivered
-                or (group.ops and len(group.departed_ranks) < group.size)
-            )
-            if group is not None and needed and now < group.left_at + group.timeout_s:
-                # On a slow link, sending the remaining chunks can take minutes.
-                self._lingering[gid] = now + LINGER_CHECK_INTERVAL_S
-            else:
-                self._drop(gid, out)
+    def _expire_early_ready(self, now: float) -> None:
         for gid_hex in [g for g, (at, _) in self._early_ready.items() if now - at > EARLY_READY_TTL_S]:
             del self._early_ready[gid_hex]
         expiries = [at + EARLY_READY_TTL_S + 1.0 for at, _ in self._early_ready.values()]
-        self._expire_at = min([*self._lingering.values(), *expiries], default=float("inf"))
+        self._expire_at = min(expiries, default=float("inf"))
 
     # ---------------------------------------------------------------- internal errors
     def _for_each_group(self, action: Callable[[Group], None], now: float, out: list[Effect]) -> None:
@@ -359,7 +337,6 @@ class GroupRegistry:
 
         `incomplete_seq` is an operation that must fail even if it has already been marked complete.
         """
-        self._lingering.pop(gid, None)
         group = self.groups.pop(gid, None)
         name = f"group {group.name!r}" if group is not None else f"a closed group ({gid.hex()[:8]})"
         out.append(Fault(name, error))

@@ -12,6 +12,7 @@ from support.simulation.cluster import Cluster
 from support.simulation.network import LinkModel
 
 from frogzmq.errors import Mismatch, RankLost
+from frogzmq.fabric.core.collectives.group import MIN_LINGER_S
 from frogzmq.fabric.core.settings import CoreSettings
 
 SMALL_CHUNKS = CoreSettings(chunk_bytes=16 << 10, credit_bytes=256 << 10)
@@ -215,6 +216,19 @@ def test_messages_sent_before_a_rank_left_are_still_delivered(hosts: list[int]) 
     cluster.world.run(lambda: key in cluster.messages.unsent)
     cluster.leave(1)
     cluster.world.run(lambda: not any(peer.core.groups for peer in cluster.peers.values()))
+
+
+@pytest.mark.parametrize("timeout_s", [1.0, 100.0])
+def test_unreceived_message_keeps_the_group_open_until_its_timeout(timeout_s: float) -> None:
+    cluster = joined_cluster([1, 1])
+    groups = cluster.peers["A"].core.groups
+    groups[cluster.gid].timeout_s = timeout_s
+    cluster.messages.send(0, 1, bytes(4 << 20))
+    cluster.leave(0)
+    cluster.world.advance(max(timeout_s, MIN_LINGER_S) - 1)
+    assert groups
+    cluster.world.advance(2)
+    assert not groups
 
 
 @pytest.mark.parametrize("hosts", [[3], [1, 1, 1]])
