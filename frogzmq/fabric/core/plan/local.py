@@ -223,28 +223,24 @@ class LocalPlan:
             retained += sum(stop - start for start, stop in kept)
         return retained
 
-    def _group_readers(self) -> tuple[tuple[ReaderGroup, ...], bytes | list[int]]:
+    def _group_readers(self) -> tuple[list[ReaderGroup], list[int]]:
         """Group the local ranks by the interval that they read.
 
         Returns the groups, and the index of the group that reads each piece.
         """
         plan = self.plan
         ranks_by_interval = dict[Interval, list[int]]()
-        if plan.descriptor.kind == OpKind.BARRIER:
-            return (ReaderGroup(plan.hosts[self.my_host].ranks, 0, 0, plan.num_pieces),), bytes(
-                plan.num_pieces
-            )
         for rank, interval in self.result_intervals.items():
             ranks_by_interval.setdefault(interval, []).append(rank)
-        groups = tuple(
+        groups = [
             ReaderGroup(tuple(ranks), shared.start, shared.first_piece, shared.stop_piece)
             for shared, ranks in ranks_by_interval.items()
-        )
-        if len(groups) <= 1:  # `bytes(n)` is a compact sequence of n zeros: every piece is in group 0.
-            return groups or (ReaderGroup((), 0, 0, plan.num_pieces),), bytes(plan.num_pieces)
+        ]
+        if not groups:  # No local rank gets data, but those in a barrier still wait for every piece.
+            waiting = plan.hosts[self.my_host].ranks if plan.descriptor.kind == OpKind.BARRIER else ()
+            groups = [ReaderGroup(waiting, 0, 0, plan.num_pieces)]
         group_of_piece = [0] * plan.num_pieces
         for index, group in enumerate(groups):
-            group_of_piece[group.first_piece : group.stop_piece] = [index] * (
-                group.stop_piece - group.first_piece
-            )
+            for piece in range(group.first_piece, group.stop_piece):
+                group_of_piece[piece] = index
         return groups, group_of_piece
