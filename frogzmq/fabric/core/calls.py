@@ -16,6 +16,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core.connections.contact import other_protocol_text
+from frogzmq.fabric.core.effects import Send, SendToProcess
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages import calls
 
@@ -29,27 +30,13 @@ REPLY_OVERHEAD_BYTES = 512
 PEER_ITSELF = ConnId(0)
 
 
-class ToPeer(NamedTuple):
-    """Effect: send a message to another peer."""
-
-    peer: PeerId
-    message: calls.CallRequest | calls.CallReply
-
-
-class ToProcess(NamedTuple):
-    """Effect: send a message to a local process."""
-
-    conn: ConnId
-    message: calls.IncomingCall | calls.CallResult
-
-
 class OpenLink(NamedTuple):
     """Effect: open a link to a peer, or keep the existing one open."""
 
     peer: PeerId
 
 
-CallEffect: TypeAlias = ToPeer | ToProcess | OpenLink
+CallEffect: TypeAlias = Send | SendToProcess | OpenLink
 _CallKey: TypeAlias = tuple[PeerId, str, int]  # the caller's peer, that peer's instance, and the call number
 
 
@@ -115,7 +102,7 @@ class CallRouter:
             self._services[message.service] = conn
             text = ""
         result = calls.CallResult(req=message.req, code="ConfigError" if text else "", text=text)
-        out.append(ToProcess(conn, result))
+        out.append(SendToProcess(conn, result))
 
     def start(self, conn: ConnId, message: calls.StartCall, now: float, out: list[CallEffect]) -> None:
         number = next(self._numbers)
@@ -156,7 +143,7 @@ class CallRouter:
     ) -> None:
         key = peer, instance, request.number
         if key in self._replies:
-            out.append(ToPeer(peer, self._replies[key][1]))
+            out.append(Send(peer, self._replies[key][1]))
             return
         if any(call.key == key for call in self._incoming.values()):
             return
@@ -173,14 +160,14 @@ class CallRouter:
             number = next(self._numbers)
             self._incoming[number] = _Incoming(key, conn, now + request.timeout_s)
             message = calls.IncomingCall(req=number, peer=peer, service=request.service, body=request.body)
-            out.append(ToProcess(conn, message))
+            out.append(SendToProcess(conn, message))
 
     def on_reply(self, peer: PeerId, reply: calls.CallReply, out: list[CallEffect]) -> None:
         call = self._outgoing.get(reply.number)
         if call is not None and call.peer == peer and reply.instance == self._instance:
             del self._outgoing[reply.number]
             result = calls.CallResult(req=call.req, body=reply.body, code=reply.code, text=reply.text)
-            out.append(ToProcess(call.conn, result))
+            out.append(SendToProcess(call.conn, result))
 
     def on_peer_up(self, peer: PeerId, now: float, out: list[CallEffect]) -> None:
         for call in self._outgoing.values():
@@ -215,7 +202,7 @@ class CallRouter:
         if self._links.is_up(call.peer):
             call.link_deadline = math.inf
             call.interval_s = min(2 * call.interval_s, MAX_RETRANSMIT_S)
-            out.append(ToPeer(call.peer, call.request))
+            out.append(Send(call.peer, call.request))
         else:
             self._fail_if_other_protocol(call, out)
 
@@ -227,7 +214,9 @@ class CallRouter:
 
     def _fail(self, call: _Outgoing, code: str, text: str, out: list[CallEffect]) -> None:
         del self._outgoing[call.request.number]
-        out.append(ToProcess(call.conn, calls.CallResult(req=call.req, code=code, text=limits.clip(text))))
+        out.append(
+            SendToProcess(call.conn, calls.CallResult(req=call.req, code=code, text=limits.clip(text)))
+        )
 
     def _reply(
         self, key: _CallKey, body: bytes, code: str, text: str, now: float, out: list[CallEffect]
@@ -240,7 +229,7 @@ class CallRouter:
         self._replies[key] = now + REPLY_RETENTION_S, reply
         self._retained_bytes += len(body) + REPLY_OVERHEAD_BYTES
         self._prune_replies(now)
-        out.append(ToPeer(peer, reply))
+        out.append(Send(peer, reply))
 
     def _prune_replies(self, now: float) -> None:
         while self._replies:

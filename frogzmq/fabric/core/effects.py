@@ -13,11 +13,10 @@ from frogzmq.base.types import ConnId, GroupId, PeerId
 from frogzmq.fabric.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.fabric.core.plan.local import LocalPlan
 from frogzmq.fabric.wire.frames import ChunkHeader
-from frogzmq.fabric.wire.messages.base import Message
+from frogzmq.fabric.wire.messages.base import Message, RankJson
 from frogzmq.fabric.wire.messages.calls import FinishCall
 from frogzmq.fabric.wire.messages.collectives import WantBlocks
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
-from frogzmq.fabric.wire.messages.jobs import JobJson
 from frogzmq.fabric.wire.messages.pairing import HostRecord
 from frogzmq.fabric.wire.messages.store import FetchDone, FetchProgress
 
@@ -215,10 +214,10 @@ class CloseGroup:
 
 @dataclass(slots=True)
 class SendToProcess:
-    """Send a job message to a local process, if it is still connected."""
+    """Send a message about a job or a call to a local process, if it is still connected."""
 
     conn: ConnId
-    message: JobJson
+    message: RankJson
 
 
 @dataclass(slots=True)

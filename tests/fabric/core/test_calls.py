@@ -5,6 +5,7 @@ import random
 import pytest
 
 from frogzmq.fabric.core import calls
+from frogzmq.fabric.core.effects import Send, SendToProcess
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.messages.calls import CallRequest, FinishCall, IncomingCall, Serve, StartCall
 
@@ -41,11 +42,11 @@ class Pair:
         out = []
         action(self.routers[peer], out)
         for effect in out:
-            if isinstance(effect, calls.ToPeer):
+            if isinstance(effect, Send):
                 self.in_flight += [(peer, effect) for _ in range(2) if self.rng.random() >= self.loss]
-            elif isinstance(effect, calls.ToProcess) and isinstance(effect.message, IncomingCall):
+            elif isinstance(effect, SendToProcess) and isinstance(effect.message, IncomingCall):
                 self.handled.append(effect.message)
-            elif isinstance(effect, calls.ToProcess):
+            elif isinstance(effect, SendToProcess):
                 assert effect.message.req not in self.results
                 self.results[effect.message.req] = effect.message
 
