@@ -18,9 +18,10 @@ from frogzmq.cli import pairing
 from frogzmq.cli.doctor import checks
 from frogzmq.errors import ConfigError, from_code
 from frogzmq.fabric.client.machines import NamedMachine
-from frogzmq.fabric.core.calls import CallRouter, ToProcess
+from frogzmq.fabric.core.calls import CallRouter
 from frogzmq.fabric.core.connections.contact import other_protocol_text
 from frogzmq.fabric.core.connections.table import MISMATCH_RETENTION_S, PeerTable
+from frogzmq.fabric.core.effects import SendToProcess
 from frogzmq.fabric.core.events import LinkReceived, LinkUp, Received, Tick
 from frogzmq.fabric.core.jobs.participants import _describe_disconnected
 from frogzmq.fabric.core.settings import CoreSettings
@@ -74,7 +75,7 @@ def start_peer(cluster, machine, protocol):
 
 
 def absence_in(effects):
-    (result,) = (effect.message for effect in effects if isinstance(effect, ToProcess))
+    (result,) = (effect.message for effect in effects if isinstance(effect, SendToProcess))
     return Absence.of(from_code(result.code, result.text))
 
 

@@ -26,7 +26,8 @@ from frogzmq.fabric.wire import blocks, frames, limits, local, messages
 from frogzmq.fabric.wire.frames import CHUNK_KIND, ChunkHeader
 from frogzmq.fabric.wire.messages import stopping
 from frogzmq.fabric.wire.messages.base import Identity, Packed
-from frogzmq.fabric.wire.messages.groups import GroupOptions, Loss, Member
+from frogzmq.fabric.wire.messages.collectives import OpDigests
+from frogzmq.fabric.wire.messages.groups import GroupOptions, GroupTerms, Loss, Member
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat, HeartbeatPart
 from frogzmq.fabric.wire.messages.jobs import Participant, RoundParticipant
 from frogzmq.fabric.wire.messages.key_value import KeyValueCall, KeyValueOutcome
@@ -280,6 +281,8 @@ def peer_part() -> Iterator[str]:
         Identity,
         Member,
         GroupOptions,
+        GroupTerms,
+        OpDigests,
         Participant,
         KeyValueCall,
         KeyValueOutcome,

@@ -41,9 +41,9 @@ def _receivers_cell(row: Row) -> Text:
     """List the ranks that received the result and, in red, those whose output differs from it.
 
     ``got`` maps each receiving rank to the digest of its output. ``said`` holds the digests that this machine
-    reports to the others, and its ``odd`` lists ``(rank, digest)`` for each rank whose output differs.
+    reports to the others, including ``(rank, digest)`` for each rank whose output differs.
     """
-    differing = {rank for rank, _ in (row["said"] or {"odd": []})["odd"]}
+    differing = {rank for rank, _ in (row["said"] or {}).get("deviating_ranks", [])}
     cell = Text(",".join(rank for rank in row["got"] if int(rank) not in differing) or "-")
     return cell.append(f" (differs: {','.join(map(str, sorted(differing)))})" if differing else "", "red")
 

@@ -103,7 +103,7 @@ class Machine(SimPeer):
             me=self.me,
             former_names=[],
             links=[MachineStatus(**row) for row in self.core.peers.snapshot(self.now)],
-            gossiped=[MachineStatus(**row) for row in self.core.membership.swim.snapshot(self.now)],
+            gossiped=[MachineStatus(**row) for row in self.core.membership.swim.snapshot()],
         )
         return {machine.name for machine in list_machines(directory, snapshot) if machine.connected}
 

@@ -257,7 +257,7 @@ class Script:
         if isinstance(packet, ChunkHeader):
             piece = f"part {packet.part} span" if packet.role == Role.PART else "result piece"
             return f"chunk: op {packet.seq} {piece} {packet.index}, {packet.size} bytes, done {packet.done}"
-        fields = packet.model_dump(exclude={"gid", "members", "options", "hash", "loss"})
+        fields = packet.model_dump(exclude={"gid", "terms", "hash", "loss"})
         for name in ("mail", "digests", "hashes"):
             if not fields.get(name, True):
                 del fields[name]

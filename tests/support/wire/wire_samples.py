@@ -95,7 +95,11 @@ CONTROLS: tuple[base.Message, ...] = (
     connections.Ping(nonce=5, sent=12.25),
     connections.Pong(nonce=5, sent=12.25),
     connections.Bye(reason="stopped by the operator"),
-    groups.GroupReady(gid=GID, ranks=[0, 1], members=DIGEST, options="mode=auto", settled=True),
+    groups.GroupReady(
+        gid=GID,
+        terms=groups.GroupTerms(size=2, options=groups.GroupOptions(), planning="rules=9", members=DIGEST),
+        settled=True,
+    ),
     groups.GroupFailed(gid=GID, seq=7, code="RankLost", text="rank 3 on node-b died"),
     groups.RankGone(gid=GID, rank=3, last_seq=-1, clean=False, reason="killed"),
     collectives.OpDescriptor(gid=GID, seq=7, rank=3, descriptor=DESCRIPTOR.decode()),
@@ -148,7 +152,11 @@ CONTROLS: tuple[base.Message, ...] = (
     connections.Filler(nonce=5, total=7, back=False, filler="frogfro"),
     connections.FillerReceived(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),
     collectives.OpReceipt(
-        gid=GID, seq=7, op=DIGEST, given=[(1, DIGEST)], held="", result=DIGEST, odd=[(3, DIGEST)]
+        gid=GID,
+        seq=7,
+        report=collectives.OpDigests(
+            descriptor=DIGEST, contributed=[(1, DIGEST)], result=DIGEST, deviating_ranks=[(3, DIGEST)]
+        ),
     ),
     jobs.JobRecordMessage(
         job="digits", who=IDENTITY, version=9, lifetime_s=42.5, participants=[PARTICIPANT], denies=["ab" * 8]

@@ -8,8 +8,8 @@ from importlib import import_module
 
 from frogzmq.base.types import ConnId, PeerId
 from frogzmq.fabric.core import events
-from frogzmq.fabric.core.calls import PEER_ITSELF, CallEffect, CallRouter, OpenLink, ToPeer
-from frogzmq.fabric.core.effects import AnswerCall, Effect
+from frogzmq.fabric.core.calls import PEER_ITSELF, CallEffect, CallRouter, OpenLink
+from frogzmq.fabric.core.effects import AnswerCall, Effect, Send
 from frogzmq.fabric.core.jobs import stopping
 from frogzmq.fabric.daemon.driver import EffectHandlers
 from frogzmq.fabric.daemon.ranks.server import RankConnection, RequestHandlers
@@ -108,7 +108,7 @@ class CallServer:
         for effect in out:
             if isinstance(effect, OpenLink):
                 self._open_link(effect.peer, now)
-            elif isinstance(effect, ToPeer):
+            elif isinstance(effect, Send):
                 # If a reply finds no link yet, the retransmitted request triggers it again.
                 if not self.is_up(effect.peer):
                     self._open_link(effect.peer, now)
