@@ -84,13 +84,6 @@ def test_stragglers_are_shown_for_running_and_finished_groups() -> None:
     assert "waited for" not in rendered(snapshot)
 
 
-def test_job_participants_are_shown() -> None:
-    participants = [{"pid": 7, "ranks": 2, "state": "running"}, {"pid": 8, "ranks": 1, "state": "waiting"}]
-    rows = [{"job": "digits", "machine": name, "parties": participants} for name in ("alpha", "beta")]
-    text = rendered(full_snapshot() | {"jobs": rows})
-    assert "job digits: alpha running (2 ranks), alpha waiting, beta running (2 ranks), beta waiting" in text
-
-
 def test_empty_sections_show_a_notice() -> None:
     text = rendered({"me": {"name": "lonely"}, "peers": [], "groups": [], "counters": {"drops": 0}})
     for part in [

@@ -6,10 +6,9 @@ turn a dict into Rich renderables. A value that is missing or empty is shown as 
 Some keys of the snapshot need an explanation:
 
 - ``swarm``: the machines in the cluster, as tracked by gossip.
-- ``parties``: a job's participants on one machine.
 - ``mail``: a process group's point-to-point messages.
 - ``places``: the directories that hold the arena's files.
-- ``heard_s_ago``: seconds since the last message from a machine or a Team member.
+- ``heard_s_ago``: seconds since the last message from a machine.
 - ``way`` and ``why``: the type of a route, and the reason that it was chosen.
 - ``bulk``: the other machine's second port for large chunks. Its ``clear`` means plaintext, and its ``why``
   is empty while the port is in use.
@@ -88,7 +87,7 @@ class Lenient(dict[str, Any]):
 
 
 def render(snapshot: Row) -> RenderableType:
-    """Render the details view of ``frogzmq peek``: the peer, its groups, jobs, connections and counters."""
+    """Render the details view of ``frogzmq peek``: the peer, its groups, connections and counters."""
     snapshot = Lenient.of(snapshot)
     names = _peer_names(snapshot)
     groups = snapshot["groups"]
@@ -97,52 +96,14 @@ def render(snapshot: Row) -> RenderableType:
         blocks += _group_block(group, names)
     if len(groups) > MAX_GROUPS:
         blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", "dim"))
-    if not groups and snapshot["jobs"]:
-        blocks.append(Text("The local ranks have not formed a process group yet.", "dim"))
-    elif not groups:
+    if not groups:
         blocks.append(Text("No process group is open on this machine.", "dim"))
     for group in list(snapshot["past_groups"])[-MAX_RECENT:]:
         if waited := stragglers(group, names):
             text = f"Finished group {group['name']}{_job_suffix(group)}: waited for {waited}"
             blocks.append(Text(text, "dim"))
-    blocks += [*_jobs(snapshot), _peers_table(snapshot, names), _members_table(snapshot)]
+    blocks += [_peers_table(snapshot, names), _members_table(snapshot)]
     return Group(*blocks, _arena(snapshot), _counters(snapshot))
-
-
-def _jobs(snapshot: Row) -> list[Text]:
-    """List each job's participants, as in ``job digits: alpha running (2 ranks), beta waiting``."""
-    jobs: dict[str, list[str]] = {}
-    for row in snapshot["jobs"]:
-        for participant in row["parties"]:
-            text = f"{row['machine']} {participant['state']}"
-            if participant["ranks"] != 1:
-                text += f" ({participant['ranks']} ranks)"
-            jobs.setdefault(str(row["job"]), []).append(text)
-    lines: list[Text] = []
-    for job, participants in list(jobs.items())[:MAX_GROUPS]:
-        members = [row for row in snapshot["teams"] if row["job"] == job]
-        plain = Text.assemble((f"job {job}", "bold"), f": {', '.join(participants[:20])}")
-        lines += _team(job, members) if members else [plain]
-    return lines
-
-
-def _team(job: str, members: list[Row]) -> Iterator[Text]:
-    """List a Team's members with their batch sizes and speeds, followed by the last three that left."""
-    yield Text.assemble((job, "bold"), f": step {max(row['step'] for row in members)}")
-    departed = [row for row in members if row["phase"] in ("left", "lost")]
-    active = [row for row in members if row not in departed]
-    active.sort(key=lambda row: (row["machine"], row["pid"]))
-    for row in [*active[:20], *departed[-3:]]:
-        status = f"{row['phase']} at step {row['step']}"
-        if row in departed:
-            status += f": {row['text']}"
-        elif row["heard_s_ago"] > 3:
-            status = f"no heartbeat for {row['heard_s_ago']:.0f} s"
-        elif row["phase"] == "training":
-            status = f"{row['share']} samples per step, {row['speed']:.0f} samples/s"
-        elif row["text"]:
-            status += f": {row['text']}"
-        yield Text(f"  {row['machine']} (pid {row['pid']}) {status}", "dim" if row in departed else "")
 
 
 def _peer_names(snapshot: Row) -> dict[str, str]:
