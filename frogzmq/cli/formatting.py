@@ -86,19 +86,10 @@ def describe_problem(row: Row) -> str:
 
 
 # ------------------------------------------------------------------- formatting
-def table(
-    columns: Columns,
-    rows: Sequence[Row],
-    max_rows: int,
-    *,
-    title: str = "",
-    total: int = 0,
-    caption_suffix: str = "",
-) -> Table:
+def table(columns: Columns, rows: Sequence[Row], max_rows: int, *, title: str = "", total: int = 0) -> Table:
     """Build a table of at most ``max_rows`` rows, with a caption that counts the omitted rows.
 
-    ``total`` is the real number of rows if ``rows`` has already been cut, and ``caption_suffix`` is appended
-    to the caption.
+    ``total`` is the real number of rows if ``rows`` has already been cut.
     """
     heading = Text(title) if title else None
     result = Table(box=box.SIMPLE_HEAD, title=heading, title_justify="left", pad_edge=False)
@@ -108,7 +99,7 @@ def table(
         cells = [cell(row) for cell in columns.values()]
         result.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
     omitted = (total or len(rows)) - max_rows
-    result.caption = f"... and {omitted} more{caption_suffix}" if omitted > 0 else None
+    result.caption = f"... and {omitted} more" if omitted > 0 else None
     return result
 
 

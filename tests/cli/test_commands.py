@@ -208,7 +208,7 @@ def test_peek_without_a_terminal_prints_once(peer: FakePeer, directory: Path) ->
     result = frogzmq_command("peek", "--runtime-dir", str(directory))
     assert result.returncode == 0
     assert result.stdout.count("peer alpha") == 1
-    assert "2-3 beta +2.10ms > 0-1 here +31ms" in result.stdout
+    assert "group default of job run-7: 4 ranks" in result.stdout
 
 
 @pytest.mark.integration

@@ -76,7 +76,8 @@ def test_terminal_responds_to_keys_and_exits_with_its_peer(blocked_job: Any) -> 
         beta_screen.press("\x1b[F").wait_for(r"alpha \| began: peer process")
         beta_screen.press("?").wait_for("Sort the machines by the next column")
         beta_screen.press("\x1b").wait_for(r"Machines \(sorted by CPU")
-        beta_screen.press("d").wait_for("publishing events on")
+        beta_screen.press("d").wait_for(r"op 1 all_reduce.*: done\s+\d \S+ \+\S+s > \d \S+ \+\S+s")
+        beta_screen.wait_for("publishing events on")
         assert beta_screen.press("\x03").wait_for_exit() == 0
         alpha_screen.wait_for("for rank 1")
         peers[0].stop()

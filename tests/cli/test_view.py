@@ -48,13 +48,9 @@ def test_view_shows_every_section_of_the_snapshot() -> None:
         "group default of job run-7: 4 ranks",
         "mode auto",
         "order machine",
-        "118 ops done",
+        "118 ops done, 2 in flight",
         "running",
         "alpha 0-1 · beta 2-3",
-        "all_reduce(SUM) of float32[1000]",
-        "3/8",
-        "0-1,3",
-        "completed op 118 barrier",
         "64.0 MiB leased, 128.0 MiB used of at most 8.0 GiB in /dev/shm/frogzmq-1",
         "send to rank 3",
         "17",
@@ -68,10 +64,6 @@ def test_view_shows_every_section_of_the_snapshot() -> None:
     ]:
         assert part in text, part
     assert "drops" not in text
-
-
-def test_contributions_are_listed_in_order_of_arrival() -> None:
-    assert "2-3 beta +2.10ms > 0-1 here +31ms" in rendered(full_snapshot())
 
 
 def test_stragglers_are_shown_for_running_and_finished_groups() -> None:
@@ -99,12 +91,11 @@ def test_long_lists_are_truncated_with_a_count() -> None:
     snapshot = full_snapshot()
     group = snapshot["groups"][0]
     snapshot["peers"] = [snapshot["peers"][0]] * (details.MAX_PEERS + 5)
-    group["ops"] = [group["ops"][0]] * 30
-    group["ops_in_flight"] = 64
+    group["mail"] |= {"waiting": group["mail"]["waiting"] * 15, "waits": 64}
     snapshot["groups"] = [group] * (details.MAX_GROUPS + 2)
     text = rendered(snapshot)
     assert "and 5 more" in text
-    assert f"and {64 - details.MAX_OPS} more in flight" in text
+    assert f"and {64 - details.MAX_MESSAGES} more" in text
     assert "and 2 more groups" in text
 
 

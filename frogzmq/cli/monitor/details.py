@@ -41,7 +41,7 @@ from frogzmq.fabric.wire.reports import printable
 # Limits on the number of rows shown.
 MAX_PEERS = 40
 MAX_GROUPS = 12
-MAX_OPS = 8
+MAX_MESSAGES = 8
 MAX_RECENT = 3
 MAX_STRAGGLERS = 3
 # a straggler is listed only if the other ranks waited for it during at least this fraction of the time
@@ -201,19 +201,16 @@ def _members_table(snapshot: Row) -> RenderableType:
 def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     yield Text("")
     facts = f": {group['size']} ranks · mode {group['mode']} · order {group['order']}"
-    summary = f"{_job_suffix(group)}{facts} · {group['ops_done']} ops done · "
-    yield Text.assemble((f"group {group['name']}", "bold"), summary, state_text(group))
+    ops = f" · {group['ops_done']} ops done, {group['ops_in_flight']} in flight · "
+    yield Text.assemble((f"group {group['name']}", "bold"), _job_suffix(group), facts, ops, state_text(group))
     machines = " · ".join(f"{_name(host)} {ranks_text(host['ranks'])}" for host in group["hosts"])
     yield Text(f"  ranks: {machines or '-'}", "dim")
     if group["error"]:
         yield Text(f"  {group['error']}", "red")
     if waited := stragglers(group, names):
         yield Text(f"  waited for: {waited}")
-    yield _ops_table(group, names)
     if group["mail"]["waiting"]:
         yield _messages_table(group["mail"])
-    for op in reversed(list(group["recent"])[-MAX_RECENT:]):
-        yield Text(f"  completed op {op['seq']} {op['what']}: {arrivals(op, names)}", "dim")
 
 
 def _job_suffix(group: Row) -> str:
@@ -230,38 +227,10 @@ def stragglers(group: Row, names: Names) -> str:
     for row in list(Lenient.of(group)["waits"]["for"])[:MAX_STRAGGLERS]:
         if (row["share"] or 0) >= MIN_STRAGGLER_SHARE:
             share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', including transfer'}"
-            entries.append(f"{_ranks_and_machine(row, names)} {format_duration(row['waited_s'])} ({share})")
+            machine = "here" if row["local"] else names.get(row["peer"], row["peer"])
+            delay = format_duration(row["waited_s"])
+            entries.append(f"{ranks_text(row['ranks'])} {machine} {delay} ({share})")
     return " > ".join(entries)
-
-
-def arrivals(op: Row, names: Names) -> str:
-    """List an operation's contributions in order of arrival: ``0-1 here +0.2ms > 2-3 home-b +31ms``."""
-    seen = sorted(op["observed"], key=lambda row: row["at_s"] or 0.0)
-    entries = [f"{_ranks_and_machine(row, names)} +{format_duration(row['at_s'])}" for row in seen]
-    return " > ".join(entries) or "nothing yet"
-
-
-def _ranks_and_machine(row: Row, names: Names) -> str:
-    peer = str(row["peer"])
-    return f"{ranks_text(row['ranks'])} {'here' if row['local'] else names.get(peer, peer)}"
-
-
-def _ops_table(group: Row, names: Names) -> RenderableType:
-    def missing(op: Row) -> Text:
-        return Text(ranks_text(op["missing"]), "yellow") if op["missing"] else Text("none", "green")
-
-    columns: Columns = {
-        "op": lambda op: op["seq"],
-        "operation": lambda op: op["what"],
-        "mode": lambda op: op["mode"],
-        "age": lambda op: format_duration(op["age_s"]),
-        "pieces done": lambda op: f"{op['pieces_done']}/{op['pieces']}",
-        "arrivals (ranks, machine, time)": lambda op: arrivals(op, names),
-        "missing ranks": missing,
-    }
-    if not group["ops"]:
-        return Text("  no operations in flight", "dim")
-    return table(columns, group["ops"], MAX_OPS, total=group["ops_in_flight"], caption_suffix=" in flight")
 
 
 def _messages_table(messages: Row) -> RenderableType:
@@ -280,7 +249,7 @@ def _messages_table(messages: Row) -> RenderableType:
         "dtype": lambda row: row["dtype"],
         "age": lambda row: format_duration(row["age_s"]),
     }
-    return table(columns, messages["waiting"], MAX_OPS, total=messages["waits"], caption_suffix=" messages")
+    return table(columns, messages["waiting"], MAX_MESSAGES, total=messages["waits"])
 
 
 def _arena(snapshot: Row) -> Text:
