@@ -108,12 +108,10 @@ def state_text(row: Row) -> Text:
     return Text(state, style=_STYLES.get(state, ""))
 
 
-def ranks_text(ranks: object) -> str:
+def ranks_text(ranks: Iterable[int]) -> str:
     """Format ranks in ascending order with consecutive ranks as ranges, as in ``0-3,7``."""
-    if not isinstance(ranks, Iterable) or isinstance(ranks, str):
-        return "-"
     runs: list[list[int]] = []
-    for rank in sorted(int(rank) for rank in ranks):
+    for rank in sorted(ranks):
         if runs and rank == runs[-1][1] + 1:
             runs[-1][1] = rank
         else:

@@ -13,6 +13,7 @@ from support.cli.peek_samples import full_snapshot
 
 from frogzmq.base.text import format_duration
 from frogzmq.cli.monitor import details
+from frogzmq.fabric.core.connections.contact import Seed
 
 
 def rendered(snapshot: dict[str, Any], width: int = 200) -> str:
@@ -77,9 +78,8 @@ def test_stragglers_are_shown_for_running_and_finished_groups() -> None:
 
 
 def test_empty_sections_show_a_notice() -> None:
-    text = rendered({"me": {"name": "lonely"}, "peers": [], "groups": [], "counters": {"drops": 0}})
+    text = rendered(full_snapshot() | {"peers": [], "groups": [], "counters": {"drops": 0}})
     for part in [
-        "peer lonely",
         "No other peer is known",
         "No process group is open on this machine",
         "Counters: all zero",
@@ -108,19 +108,17 @@ def test_names_are_not_interpreted_as_markup() -> None:
     assert "[/bold]" in text
 
 
-def _key_paths(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
-    items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    return [found for key, child in items for found in ((*path, key), *_key_paths(child, (*path, key)))]
-
-
-@pytest.mark.parametrize("path", _key_paths(full_snapshot()), ids=lambda path: ".".join(map(str, path)))
-def test_any_key_may_be_missing(path: tuple[Any, ...]) -> None:
+def test_control_codes_from_other_machines_are_not_printed() -> None:
     snapshot = full_snapshot()
-    container: Any = snapshot
-    for key in path[:-1]:
-        container = container[key]
-    del container[path[-1]]
-    assert "Counters" in rendered(snapshot)
+    snapshot["peers"][1] |= {"name": "gam\x1b[2Jma", "tried": {"\x1b[2J": "\x1b[2J"}}
+    snapshot["groups"][0]["error"] = "\x1b[2J"
+    assert "\x1b" not in rendered(snapshot)
+
+
+def test_an_address_at_which_no_peer_has_answered_is_shown() -> None:
+    seed = Seed("tcp://192.0.2.9:1")
+    seed.error = "refused"
+    assert "tcp://192.0.2.9:1: refused" in rendered(full_snapshot() | {"peers": [seed.row()]})
 
 
 @settings(max_examples=30, deadline=None)

@@ -1,7 +1,7 @@
 """Renders a peer's snapshot in full detail, for ``frogzmq peek --once``.
 
 A snapshot is the peer's status as JSON values (``PeerQuery.snapshot``). The functions here do no I/O: they
-turn a dict into Rich renderables. A value that is missing or empty is shown as ``-`` (see ``Lenient``).
+turn a dict into Rich renderables.
 
 Some keys of the snapshot need an explanation:
 
@@ -50,55 +50,28 @@ MIN_STRAGGLER_SHARE = 0.05
 INTERNAL_ERRORS = "internal_errors"
 
 
-class _Missing:
-    """Placeholder for a missing snapshot value. It is falsy, has no items, and prints as ``-``."""
-
-    def __len__(self) -> int:
-        return 0
-
-    def __getitem__(self, key: object) -> _Missing:
-        if isinstance(key, int):
-            raise IndexError  # makes iteration behave like an empty list
-        return self
-
-    def __str__(self) -> str:
-        return "-"
-
-
-class Lenient(dict[str, Any]):
-    """A dict from a snapshot that returns a placeholder for missing keys instead of raising."""
-
-    def __missing__(self, key: str) -> _Missing:
-        return _Missing()
-
-    @staticmethod
-    def of(value: Any) -> Any:
-        """Convert a JSON value recursively.
-
-        Dicts become ``Lenient``, strings are made printable, and None and "" become the placeholder.
-        """
-        if isinstance(value, Mapping):
-            return Lenient({key: Lenient.of(item) for key, item in value.items()})
-        if isinstance(value, list):
-            return [Lenient.of(item) for item in value]
-        if isinstance(value, str):
-            value = printable(value)
-        return _Missing() if value is None or value == "" else value
+def _sanitized(value: Any) -> Any:
+    """Make all strings in a JSON value printable, because many come from other machines."""
+    if isinstance(value, Mapping):
+        return {printable(key): _sanitized(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_sanitized(item) for item in value]
+    return printable(value) if isinstance(value, str) else value
 
 
 def render(snapshot: Row) -> RenderableType:
     """Render the details view of ``frogzmq peek``: the peer, its groups, connections and counters."""
-    snapshot = Lenient.of(snapshot)
+    snapshot = _sanitized(snapshot)
     names = _peer_names(snapshot)
     groups = snapshot["groups"]
     blocks = [_peer_panel(snapshot)]
-    for group in list(groups)[:MAX_GROUPS]:
+    for group in groups[:MAX_GROUPS]:
         blocks += _group_block(group, names)
     if len(groups) > MAX_GROUPS:
         blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", "dim"))
     if not groups:
         blocks.append(Text("No process group is open on this machine.", "dim"))
-    for group in list(snapshot["past_groups"])[-MAX_RECENT:]:
+    for group in snapshot["past_groups"][-MAX_RECENT:]:
         if waited := stragglers(group, names):
             text = f"Finished group {group['name']}{_job_suffix(group)}: waited for {waited}"
             blocks.append(Text(text, "dim"))
@@ -111,7 +84,7 @@ def _peer_names(snapshot: Row) -> dict[str, str]:
     rows = [snapshot["me"], *snapshot["peers"]]
     for group in [*snapshot["past_groups"], *snapshot["groups"]]:
         rows += group["hosts"]
-    return {str(row["peer"]): str(row["name"]) for row in rows if row["peer"] and row["name"]}
+    return {row["peer"]: row["name"] for row in rows if row["peer"] and row["name"]}
 
 
 def _peer_panel(snapshot: Row) -> RenderableType:
@@ -137,7 +110,7 @@ def rank_lines(processes: Iterable[Row]) -> list[str]:
     pids_by_version: dict[str, set[object]] = {}
     for row in processes:
         if row["rank"] and (row["torch"] or row["groups"]):
-            versions = f"torch {row['torch']} · python {row['python']} · frogzmq {row['version']}"
+            versions = f"torch {row['torch'] or '-'} · python {row['python']} · frogzmq {row['version']}"
             pids_by_version.setdefault(versions, set()).add(row["pid"])
     return [
         f"{len(pids)} rank {'process' if len(pids) == 1 else 'processes'}: {versions}"
@@ -146,6 +119,8 @@ def rank_lines(processes: Iterable[Row]) -> list[str]:
 
 
 def _peers_table(snapshot: Row, names: Names) -> RenderableType:
+    """List the connections. A configured address at which no peer has answered has no statistics."""
+
     def route_cell(row: Row) -> Text:
         cell = Text(describe_route_with_reason(row, names))
         if problem := describe_problem(row):
@@ -156,11 +131,11 @@ def _peers_table(snapshot: Row, names: Names) -> RenderableType:
         "machine": _name,
         "state": state_text,
         "route": route_cell,
-        "RTT": lambda row: format_duration(row["rtt_s"]),
-        "last seen": lambda row: f"{format_duration(row['heard_s_ago'])} ago".replace("- ago", "-"),
-        "sent/s": lambda row: format_bytes(row["sent_bytes_per_s"]),
-        "received/s": lambda row: format_bytes(row["received_bytes_per_s"]),
-        "version": lambda row: f"{row['version']} (python {row['python']})",
+        "RTT": lambda row: format_duration(row.get("rtt_s")),
+        "last seen": lambda row: f"{format_duration(row.get('heard_s_ago'))} ago".replace("- ago", "-"),
+        "sent/s": lambda row: format_bytes(row.get("sent_bytes_per_s")),
+        "received/s": lambda row: format_bytes(row.get("received_bytes_per_s")),
+        "version": lambda row: f"{row['version']} (python {row['python']})" if row.get("version") else "-",
     }
     if not snapshot["peers"]:
         return Text("No other peer is known.", "dim")
@@ -174,12 +149,12 @@ def _members_table(snapshot: Row) -> RenderableType:
     """
 
     def rtt(row: Row) -> str:
-        measured = format_duration(row["rtt_s"])
-        estimate = format_duration(row["estimated_rtt_s"])
-        return f"~{estimate}" if measured == "-" and estimate != "-" else measured
+        if row["rtt_s"] is None and row["estimated_rtt_s"] is not None:
+            return f"~{format_duration(row['estimated_rtt_s'])}"
+        return format_duration(row["rtt_s"])
 
     def started(row: Row) -> str:
-        started_at = row["started_s"] or 0
+        started_at = row["started_s"]
         return datetime.fromtimestamp(started_at).strftime("%d %b %H:%M") if started_at > 1e9 else "-"
 
     columns: Columns = {
@@ -189,7 +164,7 @@ def _members_table(snapshot: Row) -> RenderableType:
         "RTT": rtt,
         "started": started,
         "false alarms": lambda row: row["refuted"],
-        "reason": lambda row: row["reason"] or "",
+        "reason": lambda row: row["reason"],
     }
     rows = [row for row in snapshot["swarm"]["members"] if row["state"] != "self"]
     if not rows:
@@ -204,7 +179,7 @@ def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     ops = f" · {group['ops_done']} ops done, {group['ops_in_flight']} in flight · "
     yield Text.assemble((f"group {group['name']}", "bold"), _job_suffix(group), facts, ops, state_text(group))
     machines = " · ".join(f"{_name(host)} {ranks_text(host['ranks'])}" for host in group["hosts"])
-    yield Text(f"  ranks: {machines or '-'}", "dim")
+    yield Text(f"  ranks: {machines}", "dim")
     if group["error"]:
         yield Text(f"  {group['error']}", "red")
     if waited := stragglers(group, names):
@@ -224,8 +199,8 @@ def stragglers(group: Row, names: Names) -> str:
     rank includes the time that its contribution took to arrive.
     """
     entries = []
-    for row in list(Lenient.of(group)["waits"]["for"])[:MAX_STRAGGLERS]:
-        if (row["share"] or 0) >= MIN_STRAGGLER_SHARE:
+    for row in group["waits"]["for"][:MAX_STRAGGLERS]:
+        if row["share"] >= MIN_STRAGGLER_SHARE:
             share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', including transfer'}"
             machine = "here" if row["local"] else names.get(row["peer"], row["peer"])
             delay = format_duration(row["waited_s"])
@@ -246,7 +221,7 @@ def _messages_table(messages: Row) -> RenderableType:
         "pending": pending_cell,
         "tag": lambda row: row["tag"],
         "size": lambda row: format_bytes(row["bytes"]),
-        "dtype": lambda row: row["dtype"],
+        "dtype": lambda row: row["dtype"] or "-",
         "age": lambda row: format_duration(row["age_s"]),
     }
     return table(columns, messages["waiting"], MAX_MESSAGES, total=messages["waits"])
@@ -254,8 +229,8 @@ def _messages_table(messages: Row) -> RenderableType:
 
 def _arena(snapshot: Row) -> Text:
     arena = snapshot["arena"]
-    used = sum(location["used_bytes"] or 0 for location in arena["places"])
-    directories = ", ".join(str(location["directory"]) for location in arena["places"])
+    used = sum(location["used_bytes"] for location in arena["places"])
+    directories = ", ".join(location["directory"] for location in arena["places"])
     line = Text(
         f"Shared memory (arena): {format_bytes(arena['leased_bytes'])} leased, {format_bytes(used)} used of "
         f"at most {format_bytes(arena['max_bytes'])}"
@@ -264,8 +239,8 @@ def _arena(snapshot: Row) -> Text:
         line.append(f" in {directories}")
     if arena["fallback"]:
         line.append(" (using a file, because shared memory was too small)", "yellow")
-    cache = snapshot.get("gather_cache")
-    if cache and cache["max_bytes"]:
+    cache = snapshot["gather_cache"]
+    if cache["max_bytes"]:
         size, limit = format_bytes(cache["used_bytes"]), format_bytes(cache["max_bytes"])
         line.append(f"\nGather cache: {size} of at most {limit}")
     return line
@@ -273,7 +248,7 @@ def _arena(snapshot: Row) -> Text:
 
 def _counters(snapshot: Row) -> Text:
     entries = []
-    for name, value in dict(snapshot["counters"] or {}).items():
+    for name, value in snapshot["counters"].items():
         shown = format_bytes(value) if "bytes" in name else str(value)
         if isinstance(value, Mapping):
             shown = ", ".join(f"{key} {n}" for key, n in value.items())

@@ -10,7 +10,7 @@ from frogzmq.fabric.client.snapshot import PeerSnapshot
 def complete_snapshot(**changes: Any) -> dict[str, Any]:
     """Return the sample with ``changes``, and with the keys that only ``PeerSnapshot`` requires."""
     fabric = {"port": 29650, "bulk_port": 0, "encrypted": True, "allowed_keys": 0}
-    return full_snapshot() | {"fabric": fabric, "former_names": [], "jobs": [], "past_groups": []} | changes
+    return full_snapshot() | {"fabric": fabric, "former_names": [], "jobs": []} | changes
 
 
 def parsed_snapshot(**changes: Any) -> PeerSnapshot:
@@ -19,9 +19,18 @@ def parsed_snapshot(**changes: Any) -> PeerSnapshot:
 
 def full_snapshot() -> dict[str, Any]:
     """Return the snapshot of peer alpha, with one machine up, one down, and two operations in flight."""
+    member = {
+        "watched": False,
+        "rtt_s": None,
+        "estimated_rtt_s": None,
+        "started_s": 0,
+        "refuted": 0,
+        "reason": "",
+    }
     return {
         "protocol": 1,
         "uptime_s": 192.0,
+        "publishes": "ipc:///run/frogzmq/pub.sock",
         "me": {
             "peer": "a" * 16,
             "name": "alpha",
@@ -64,7 +73,7 @@ def full_snapshot() -> dict[str, Any]:
         "swarm": {
             "living": 3,
             "members": [
-                {"peer": "a" * 16, "name": "alpha", "state": "self"},
+                member | {"peer": "a" * 16, "name": "alpha", "state": "self"},
                 {
                     "peer": "b" * 16,
                     "name": "beta",
@@ -76,8 +85,9 @@ def full_snapshot() -> dict[str, Any]:
                     "refuted": 2,
                     "reason": "",
                 },
-                {"peer": "d" * 16, "name": "delta", "state": "alive", "rtt_s": None, "estimated_rtt_s": 0.18},
-                {
+                member | {"peer": "d" * 16, "name": "delta", "state": "alive", "estimated_rtt_s": 0.18},
+                member
+                | {
                     "peer": "c" * 16,
                     "name": "gamma",
                     "state": "dead",
@@ -169,6 +179,8 @@ def full_snapshot() -> dict[str, Any]:
                 ],
             }
         ],
+        "past_groups": [],
+        "gather_cache": {"used_bytes": 0, "max_bytes": 0},
         "arena": {
             "max_bytes": 1 << 33,
             "leased_bytes": 64 << 20,
