@@ -27,7 +27,6 @@ from rich.text import Text
 from frogzmq.base.text import format_bytes, format_duration
 from frogzmq.cli.formatting import (
     Columns,
-    Names,
     Row,
     describe_problem,
     describe_route_with_reason,
@@ -62,29 +61,20 @@ def _sanitized(value: Any) -> Any:
 def render(snapshot: Row) -> RenderableType:
     """Render the details view of ``frogzmq peek``: the peer, its groups, connections and counters."""
     snapshot = _sanitized(snapshot)
-    names = _peer_names(snapshot)
     groups = snapshot["groups"]
     blocks = [_peer_panel(snapshot)]
     for group in groups[:MAX_GROUPS]:
-        blocks += _group_block(group, names)
+        blocks += _group_block(group)
     if len(groups) > MAX_GROUPS:
         blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", "dim"))
     if not groups:
         blocks.append(Text("No process group is open on this machine.", "dim"))
     for group in snapshot["past_groups"][-MAX_RECENT:]:
-        if waited := stragglers(group, names):
+        if waited := stragglers(group):
             text = f"Finished group {group['name']}{_job_suffix(group)}: waited for {waited}"
             blocks.append(Text(text, "dim"))
-    blocks += [_peers_table(snapshot, names), _members_table(snapshot)]
+    blocks += [_peers_table(snapshot), _members_table(snapshot)]
     return Group(*blocks, _arena(snapshot), _counters(snapshot))
-
-
-def _peer_names(snapshot: Row) -> dict[str, str]:
-    """Return the display name of every peer in the snapshot, by peer id."""
-    rows = [snapshot["me"], *snapshot["peers"]]
-    for group in [*snapshot["past_groups"], *snapshot["groups"]]:
-        rows += group["hosts"]
-    return {row["peer"]: row["name"] for row in rows if row["peer"] and row["name"]}
 
 
 def _peer_panel(snapshot: Row) -> RenderableType:
@@ -118,8 +108,9 @@ def rank_lines(processes: Iterable[Row]) -> list[str]:
     ]
 
 
-def _peers_table(snapshot: Row, names: Names) -> RenderableType:
+def _peers_table(snapshot: Row) -> RenderableType:
     """List the connections. A configured address at which no peer has answered has no statistics."""
+    names = {row["peer"]: _name(row) for row in snapshot["peers"]}
 
     def route_cell(row: Row) -> Text:
         cell = Text(describe_route_with_reason(row, names))
@@ -173,7 +164,7 @@ def _members_table(snapshot: Row) -> RenderableType:
     return table(columns, rows, MAX_PEERS, title=f"Cluster members ({snapshot['swarm']['living']} alive)")
 
 
-def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
+def _group_block(group: Row) -> Iterator[RenderableType]:
     yield Text("")
     facts = f": {group['size']} ranks · mode {group['mode']} · order {group['order']}"
     ops = f" · {group['ops_done']} ops done, {group['ops_in_flight']} in flight · "
@@ -182,7 +173,7 @@ def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     yield Text(f"  ranks: {machines}", "dim")
     if group["error"]:
         yield Text(f"  {group['error']}", "red")
-    if waited := stragglers(group, names):
+    if waited := stragglers(group):
         yield Text(f"  waited for: {waited}")
     if group["mail"]["waiting"]:
         yield _messages_table(group["mail"])
@@ -192,17 +183,18 @@ def _job_suffix(group: Row) -> str:
     return f" of job {group['job']}" if group["job"] else ""
 
 
-def stragglers(group: Row, names: Names) -> str:
+def stragglers(group: Row) -> str:
     """List the ranks that the group waited for, longest wait first.
 
     For example: ``1 here 12.3s (71 %) > 2-3 beta 3.1s (18 %, including transfer)``. The wait for a remote
     rank includes the time that its contribution took to arrive.
     """
+    names = {host["peer"]: _name(host) for host in group["hosts"]}
     entries = []
     for row in group["waits"]["for"][:MAX_STRAGGLERS]:
         if row["share"] >= MIN_STRAGGLER_SHARE:
             share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', including transfer'}"
-            machine = "here" if row["local"] else names.get(row["peer"], row["peer"])
+            machine = "here" if row["local"] else names[row["peer"]]
             delay = format_duration(row["waited_s"])
             entries.append(f"{ranks_text(row['ranks'])} {machine} {delay} ({share})")
     return " > ".join(entries)
