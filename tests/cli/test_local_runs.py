@@ -18,7 +18,7 @@ from frogzmq.fabric.wire.reports import public_text, quote_private
 from frogzmq.fleet.remote.launcher.history import History
 
 TEAM = TeamSummary(job="team train.py", run_id="1" * 16, machines=["laptop"])
-NO_REPORTS = FabricState().overview() | {"curves": []}
+NO_REPORTS = FabricState().overview() | {"curves": {}}
 
 
 def member(runtime, steps, state="running", loss=1.0, team=TEAM):

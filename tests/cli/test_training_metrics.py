@@ -87,9 +87,9 @@ def test_json_has_the_metrics_once_per_job_and_forgets_the_previous_run(team: Te
     assert team.job_row(lambda job: job["speedup"])["speedup"] == 1.75
     with closing(FabricFeed(team.monitor)) as feed:
         feed.follow_curves(True)
-        wait_until(lambda: [curve for curve in feed.read().curves() if curve["points"][0][0] < 100])
-        curves = {curve["name"]: curve["points"] for curve in feed.state.curves()}
-        assert curves["val/acc"] == [(500, 0.2), (1000, 0.4), (1500, 0.6), (2000, 0.8)]
+        wait_until(lambda: any(points[0][0] < 100 for points in feed.read().curves().get(JOB, {}).values()))
+        curves = feed.state.curves()[JOB]
+        assert curves["val/acc"] == [(500, 0.2, 1), (1000, 0.4, 1), (1500, 0.6, 1), (2000, 0.8, 1)]
         assert curves["loss"][-1][0] == 2000
         assert len(curves["loss"]) <= limits.CURVE_POINTS
         for progress in team.progress:

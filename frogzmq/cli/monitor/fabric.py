@@ -15,7 +15,7 @@ from typing import Any
 
 from frogzmq.fabric.core.connections.sites import number_sites
 from frogzmq.fabric.wire import limits
-from frogzmq.fabric.wire.metrics import LOSS, Departure, merge_departures
+from frogzmq.fabric.wire.metrics import LOSS, CurvePoint, Departure, merge_departures
 from frogzmq.fabric.wire.reports import (
     CurveReport,
     GroupReport,
@@ -152,19 +152,20 @@ class FabricState:
             "events": [event.model_dump() | {"peer": self.events[event]} for event in latest],
         }
 
-    def curves(self) -> list[Row]:
-        """Return the ``job``, ``name`` and ``points`` of each metric's history, once per job.
+    def curves(self) -> dict[str, dict[str, list[CurvePoint]]]:
+        """Return the history of each metric, by job and name.
 
         A machine has the history only from when it joined. The curve that starts first is therefore used, and
         it is extended with any later points from the other machines.
         """
         reports = [curve for machine in self._responding.values() for curve in machine.curves if curve.points]
-        merged: dict[tuple[str, str], list[tuple[int, float | None]]] = {}
+        merged: dict[str, dict[str, list[CurvePoint]]] = {}
         for curve in sorted(reports, key=lambda curve: curve.points[0][0]):
-            points = merged.setdefault((curve.job, curve.name), [])
-            last_step = points[-1][0] if points else -1
-            points += [point for point in curve.points if point[0] > last_step]
-        return [{"job": job, "name": name, "points": points} for (job, name), points in merged.items()]
+            points = merged.setdefault(curve.job, {}).setdefault(curve.name, [])
+            for step, mean in curve.points:
+                if not points or step > points[-1][0]:
+                    points.append((step, mean or 0.0, int(mean is not None)))
+        return merged
 
     def _machine_row(
         self, peer: str, responding_machines: dict[str, MachineState], link: LinkReport | None

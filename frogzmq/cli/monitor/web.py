@@ -74,7 +74,7 @@ class LatestOverview:
             self._changed.wait_for(
                 lambda: self._overview and (for_page or self._is_complete), 2 * FIRST_REPORTS_TIMEOUT_S
             )
-            return self._overview or FabricState().overview() | {"curves": [], "peer": "silent"}
+            return self._overview or FabricState().overview() | {"curves": {}, "peer": "silent"}
 
     def follow(self) -> None:
         """Update the overview forever. Subscribe to the local peer only while there are recent requests."""
@@ -130,7 +130,7 @@ class PageServer(ThreadingTCPServer):
             events = []
             with suppress(OSError):
                 events = [entry.model_dump() for entry in read_log(state_dir(self._directory), SHOWN_EVENTS)]
-            overview = FabricState().overview() | {"curves": [], "peer": "none", "events": events}
+            overview = FabricState().overview() | {"curves": {}, "peer": "none", "events": events}
         return PageState(self.runs, overview, Selection.parse(query)).describe()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:

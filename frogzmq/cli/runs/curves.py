@@ -31,7 +31,7 @@ def read_history(run: Run, runs: Sequence[Run], fetched: Iterable[JobMetrics], o
     reported: dict[str, list[CurvePoint]] = {}
     for job in overview["jobs"]:
         if run.is_active and job["name"] in run.jobs:
-            reported |= _reported_curves(job["name"], overview)
+            reported |= overview["curves"].get(job["name"], {})
             departures += map(Departure.model_validate, job["departures"])
     curves = {}
     for name in run.scores:
@@ -41,11 +41,3 @@ def read_history(run: Run, runs: Sequence[Run], fetched: Iterable[JobMetrics], o
         curves[name] = [*points, *(point for point in reported.get(name, []) if point[0] > points[-1][0])]
     elapsed_s = teams[-1].elapsed_s if teams else 0.0
     return RunHistory(curves, merge_departures(departures), elapsed_s)
-
-
-def _reported_curves(job: str, overview: Row) -> dict[str, list[CurvePoint]]:
-    return {
-        curve["name"]: [(step, mean or 0.0, int(mean is not None)) for step, mean in curve["points"]]
-        for curve in overview["curves"]
-        if curve["job"] == job
-    }
