@@ -3,7 +3,6 @@
 import csv
 import io
 import shlex
-from dataclasses import replace
 
 import pytest
 from rich.cells import cell_len
@@ -45,8 +44,10 @@ def test_only_the_arguments_that_differ_are_shown(lines, expected):
     written = dict(enumerate(map(shlex.split, lines), 1))
     expanded = expand(written, ["--epochs", "2", "--out", "gpt2/{n}"], "gpt2/{n}", {})
     sweep = sweep_of(*({"arguments": line.arguments, "output": line.output} for line in expanded.values()))
-    assert varied_arguments(replace(sweep, written=written)) == expected
     without_the_file = varied_arguments(sweep)
+    for number, run in sweep.lines.items():
+        run.written = written[number]
+    assert varied_arguments(sweep) == expected
     assert "--out" not in without_the_file
     assert without_the_file.keys() >= expected.keys()
 

@@ -66,10 +66,7 @@ def show_jobs(
         if not runs:
             raise ConfigError(explain_missing(name, answers))
     if isinstance(named, Sweep):
-        written = next((launch.lines for launch in launches if launch.id == named.place.id), {})
-        sweep = RunGroup(
-            named.place.id, named.full_name, "", dict(zip(named.lines, runs, strict=True)), written
-        )
+        sweep = RunGroup(named.place.id, named.full_name, "", dict(zip(named.lines, runs, strict=True)))
         ranking = rank_lines(sweep, sort, descending=descending)
         if csv:
             _write_csv(csv, sweep_csv(sweep, ranking))

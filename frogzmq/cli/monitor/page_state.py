@@ -81,10 +81,9 @@ class PageState:
             return [launch for launch in self._launches if launch.id == selection.sweep]
         chosen = [run for run in reversed(self._runs) if _is_selected(run, selection)]
         if len(chosen) > 1:
-            lines = dict(enumerate(chosen, 1))
-            return [
-                RunGroup("", "", "", lines, {number: run.arguments or [] for number, run in lines.items()})
-            ]
+            # These have no line numbers, so every argument counts as it is.
+            literal = [run.model_copy(update={"written": run.arguments}) for run in chosen]
+            return [RunGroup("", "", "", dict(enumerate(literal, 1)))]
         if selection.runs:
             return [*chosen]
         active = [launch for launch in self._launches if launch.is_active]
@@ -129,7 +128,6 @@ class PageState:
 
     def _comparison(self, group: RunGroup) -> Row:
         selection = self._selection
-        group = replace(group, written=group.written or self._feed.written_lines(group.id))
         ranking = rank_lines(group)
         names = ranking.names
         if selection.sort.startswith(METRIC) and selection.sort.removeprefix(METRIC) in names:

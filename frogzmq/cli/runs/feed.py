@@ -28,7 +28,6 @@ from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import list_jobs
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause
 from frogzmq.fleet.remote.launcher.recording import Recorder
-from frogzmq.fleet.remote.launcher.sweeps import Lines
 
 LINGER_S = 30.0  # the peers and workers are polled for this long after the last request
 SURVEY_INTERVAL_S = 2.0  # the shortest pause between two surveys of the workers
@@ -64,10 +63,6 @@ class RunFeed:
         """Return the metrics of another machine's job, which the history lacks, from the next survey on."""
         self._opened.add(run.id)
         return self._fetched.get(run.id, [])
-
-    def written_lines(self, sweep_id: str) -> Lines:
-        """Return the arguments in a sweep's file, if this machine has launched it."""
-        return next((launch.lines for launch in self._history.launches(sweep_id)), {})
 
     def keep_current(self) -> None:
         """Ask the workers in the background for another ``LINGER_S``."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from pydantic import BaseModel, Field, computed_field
@@ -12,7 +12,6 @@ from frogzmq.base.compat import StrEnum
 from frogzmq.fabric.wire.launch import BestModel, JobState, Results, SweepLine, exit_text
 from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES, LOSS, MetricValue
 from frogzmq.fleet.remote.launcher.listing import summarize_sweep
-from frogzmq.fleet.remote.launcher.sweeps import Lines
 from frogzmq.integrations.names import INTERNAL_METRICS
 
 Metrics = dict[str, MetricValue]
@@ -76,6 +75,7 @@ class Run(BaseModel):
     is_active: bool = Field(default=False, exclude=True)
     ended_at: float | None = Field(default=None, exclude=True)  # on workers, without the time in the queue
     place: SweepLine | None = Field(default=None, exclude=True)
+    written: list[str] | None = Field(default=None, exclude=True)  # its line in the sweep's file, if known
     jobs: list[str] = Field(default=[], exclude=True)  # the names under which the peers know it
     metrics_directories: list[Path] = Field(default=[], exclude=True)  # the one with the latest step is last
 
@@ -123,14 +123,12 @@ class RunGroup:
 
     Attributes:
         lines: The latest run of each line, in the order of the file.
-        written: The arguments of each line as they are in the file, if that is known.
     """
 
     id: str
     name: str
     title: str
     lines: dict[int, Run]
-    written: Lines = field(default_factory=dict)
 
     @property
     def created_at(self) -> float:

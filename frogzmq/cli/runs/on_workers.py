@@ -7,28 +7,28 @@ from pathlib import PurePath
 
 from frogzmq.cli.runs.model import UNKNOWN, Run, Source, WorkerPart
 from frogzmq.fabric.wire.launch import JobState, JobStatus
-from frogzmq.fleet.remote.launcher.history import History, Launch
+from frogzmq.fleet.remote.launcher.history import History, Launch, launch_id
 from frogzmq.fleet.remote.launcher.job import Job, attempt_number
 from frogzmq.fleet.remote.launcher.listing import launch_name, silent_machines, sweep_name
 from frogzmq.fleet.remote.launcher.machines import Cause
 
 
 def worker_runs(jobs: Iterable[Job], history: History, launches: Sequence[Launch] = ()) -> list[Run]:
-    """Describe the jobs. The ``launches`` of the history have the names of the sweeps' files."""
-    sweep_files = {launch.id: launch.sweep_file for launch in launches}
-    return [_describe(job, history, _title(job.info, sweep_files)) for job in jobs]
+    """Describe the jobs. The ``launches`` of the history have the names and lines of the sweeps' files."""
+    by_id = {launch.id: launch for launch in launches}
+    return [_describe(job, history, by_id.get(launch_id(job.info))) for job in jobs]
 
 
-def _title(info: JobStatus, sweep_files: dict[str, str]) -> str:
+def _title(info: JobStatus, launch: Launch | None) -> str:
     """Return the name that the user has typed. A job's own name is cut, and only has ASCII."""
     if info.sweep is None:
         script = PurePath(info.script).name
         return script if launch_name(script) == info.name else info.name
-    file = PurePath(sweep_files.get(info.sweep.id, "")).name
+    file = PurePath(launch.sweep_file).name if launch else ""
     return f"{file if sweep_name(file) == info.sweep.name else info.sweep.name}:{info.sweep.line}"
 
 
-def _describe(job: Job, history: History, title: str) -> Run:
+def _describe(job: Job, history: History, launch: Launch | None) -> Run:
     info, furthest, known, seen = job.info, job.furthest, job.known, job.last_seen
     machines = _worker_parts(job)
     may_run_elsewhere = job.state is JobState.PAUSED and info.elastic and len(machines) > len(known)
@@ -40,13 +40,13 @@ def _describe(job: Job, history: History, title: str) -> Run:
     by_step = sorted(seen, key=lambda machine: seen[machine].step or 0)
     best_models = [status.best for status in seen.values() if status.best]
     attempts = [
-        _describe(attempt, history, title).model_copy(update={"id": attempt.id})
+        _describe(attempt, history, launch).model_copy(update={"id": attempt.id})
         for attempt in job.other_attempts
     ]
     return Run(
         id=info.job_id,
         name=job.full_name,
-        title=title,
+        title=_title(info, launch),
         source=Source.WORKERS,
         state=state,
         last_known_state="" if is_current else furthest.state.value,
@@ -77,6 +77,7 @@ def _describe(job: Job, history: History, title: str) -> Run:
         is_active=job.is_active,
         ended_at=None if job.is_active else info.created_at + (furthest.duration_s or 0.0),
         place=info.sweep,
+        written=launch.lines.get(info.sweep.line) if launch and info.sweep else None,
         jobs=[job.full_name],
         metrics_directories=[history.directory_of(seen[machine], machine) for machine in by_step],
     )

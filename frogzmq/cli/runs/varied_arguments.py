@@ -21,7 +21,7 @@ def varied_arguments(sweep: RunGroup) -> dict[str, dict[int, str]]:
     columns = defaultdict[str, dict[int, str]](dict)
     literal: set[str] = set()
     for number, run in visible.items():
-        literal |= _literal_names(run, sweep.written.get(number))
+        literal |= _literal_names(run)
         for name, value in _parse(run.arguments or []).items():
             columns[name][number] = value
 
@@ -56,9 +56,9 @@ def _parse(words: Sequence[str]) -> dict[str, str]:
     return {name: " ".join(values) if values else "yes" for name, values in found.items()}
 
 
-def _literal_names(run: Run, written: Sequence[str] | None) -> set[str]:
+def _literal_names(run: Run) -> set[str]:
     """Return the arguments that a line sets without ``{n}``. ``--layers 2`` may well be on line 2."""
-    arguments = run.arguments or []
+    arguments, written = run.arguments or [], run.written
     if written is None:  # only the output directory is known to be numbered
         return {name for name, value in _parse(arguments).items() if not (run.output and run.output in value)}
     common = arguments[: len(arguments) - len(written)]
