@@ -89,14 +89,15 @@ def _describe(parts: list[Part]) -> Run:
     errors = [part.record.error for part in together if part.record.error]
     if errors and not record.error:
         reason = f"{reason} One of its members has failed with {errors[-1]}".lstrip()
+    periods = _periods(parts)
     return Run(
         id=parts[0].directory.name,
         name=record.name,
         title=record.name,
         source=Source.LOCAL,
         state=record.state.value,
-        created_at=_latest_start(parts),
-        duration_s=max(_time_covered(parts), deciding.team.elapsed_s),
+        created_at=periods[-1][0],
+        duration_s=max(sum(end - start for start, end in periods), deciding.team.elapsed_s),
         script=record.script,
         arguments=record.arguments,
         members=sorted(deciding.team.machines),
@@ -113,23 +114,16 @@ def _describe(parts: list[Part]) -> Run:
     )
 
 
-def _latest_start(parts: list[Part]) -> float:
-    """Return when the run began or was last resumed."""
-    started_at = covered_until = 0.0
+def _periods(parts: list[Part]) -> list[tuple[float, float]]:
+    """Return ``(start, end)`` of each period in which any process was running. A resume begins a new one."""
+    periods: list[tuple[float, float]] = []
     for part in parts:
-        if part.record.started_at > covered_until:
-            started_at = part.record.started_at
-        covered_until = max(covered_until, part.ended_at)
-    return started_at
-
-
-def _time_covered(parts: list[Part]) -> float:
-    """Return for how long any of the processes was running."""
-    seconds = covered_until = 0.0
-    for part in parts:
-        seconds += max(part.ended_at - max(part.record.started_at, covered_until), 0.0)
-        covered_until = max(covered_until, part.ended_at)
-    return seconds
+        start, end = part.record.started_at, part.ended_at
+        if periods and start <= periods[-1][1]:
+            start, earlier_end = periods.pop()
+            end = max(end, earlier_end)
+        periods.append((start, end))
+    return periods
 
 
 def _describe_unreadable(directory: Path) -> Run:
