@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Generator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from frogzmq.base.files import explain_os_errors
+from frogzmq.base.files import explain_os_errors, file_version
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.pairing import report_other_protocols
@@ -17,7 +17,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.machines import NamedMachine, find_machine, list_machines
 from frogzmq.fabric.client.peer_query import PeerQuery, read_snapshot
 from frogzmq.fabric.config import locate_runtime_dir, state_dir
-from frogzmq.fabric.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
+from frogzmq.fabric.daemon.monitoring.event_log import CURRENT_FILE, read_log
 from frogzmq.fabric.wire.reports import LogEntry, printable
 from frogzmq.fleet.commands import EXIT_ERROR, console, print_note
 
@@ -53,14 +53,13 @@ def _read_entries(directory: Path) -> set[LogEntry]:
 
 
 def _poll_log_file(directory: Path, follow: bool) -> Generator[set[LogEntry], None, None]:
-    """Yield all entries of the local log, and again whenever the file's size changes.
+    """Yield all entries of the local log, and again whenever the file changes.
 
     This needs no running peer, so it also works after a crash.
     """
+    version = file_version(directory / CURRENT_FILE)
     entries = _read_entries(directory)
-    size = -1  # differs from every real size, so the first poll reads the log again
-    has_log = any((directory / name).exists() for name in (CURRENT_FILE, ROTATED_FILE))
-    if not (entries or follow or has_log):
+    if not (entries or follow or version):
         raise ConfigError(
             f"There is no event log in {directory}. If the peer uses another runtime directory, select it "
             "with --runtime-dir or FROGZMQ_RUNTIME_DIR."
@@ -68,10 +67,8 @@ def _poll_log_file(directory: Path, follow: bool) -> Generator[set[LogEntry], No
     yield entries
     while True:
         time.sleep(POLL_INTERVAL_S)
-        previous_size, size = size, 0
-        with suppress(OSError):
-            size = (directory / CURRENT_FILE).stat().st_size
-        if size != previous_size:
+        previous, version = version, file_version(directory / CURRENT_FILE)
+        if version != previous:
             yield _read_entries(directory)
 
 
