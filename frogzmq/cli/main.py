@@ -7,6 +7,7 @@ the CLI reference, so they are plain text without backticks.
 
 from __future__ import annotations
 
+from importlib import import_module
 from pathlib import Path
 from typing import Annotated
 
@@ -499,36 +500,40 @@ def peers(
     show_peers(as_json=as_json)
 
 
-@app.command(context_settings=DELEGATED_COMMAND)
-def store(ctx: typer.Context) -> None:
-    """Share files, directories and models between machines, by the digest of their content."""
-    from frogzmq.cli.store import app as command
+def _delegate(name: str, module: str, summary: str) -> None:
+    """Add a command that passes its arguments to a module's ``app``, which is imported only then."""
 
-    command(args=ctx.args, prog_name="frogzmq store")
-
-
-@app.command(context_settings=DELEGATED_COMMAND)
-def worker(ctx: typer.Context) -> None:
-    """Run the jobs that allowed machines start with 'frogzmq run --on', or control the running worker."""
-    from frogzmq.cli.worker import app as command
-
-    command(args=ctx.args, prog_name="frogzmq worker")
+    @app.command(name, help=summary, context_settings=DELEGATED_COMMAND)
+    def command(ctx: typer.Context) -> None:
+        import_module(module).app(args=ctx.args, prog_name=f"frogzmq {name}")
 
 
-@app.command(context_settings=DELEGATED_COMMAND)
-def checkpoint(ctx: typer.Context) -> None:
-    """List the checkpoints of all machines, or export a model's weights from one."""
-    from frogzmq.cli.checkpoint.commands import app as command
-
-    command(args=ctx.args, prog_name="frogzmq checkpoint")
-
-
-@app.command("model", context_settings=DELEGATED_COMMAND)
-def model_commands(ctx: typer.Context) -> None:
-    """Check whether a Hugging Face model fits on this machine, or merge an adapter into one."""
-    from frogzmq.cli.model import app as command
-
-    command(args=ctx.args, prog_name="frogzmq model")
+_delegate(
+    "store",
+    "frogzmq.cli.store",
+    "Share files, directories and models between machines, by the digest of their content.",
+)
+_delegate(
+    "worker",
+    "frogzmq.cli.worker",
+    "Run the jobs that allowed machines start with 'frogzmq run --on', or control the running worker.",
+)
+_delegate(
+    "checkpoint",
+    "frogzmq.cli.checkpoint.commands",
+    "List the checkpoints of all machines, or export a model's weights from one.",
+)
+_delegate(
+    "model",
+    "frogzmq.cli.model",
+    "Check whether a Hugging Face model fits on this machine, or merge an adapter into one.",
+)
+_delegate("bench", "frogzmq.workbench.bench.main", "Benchmark frogzmq against Gloo on this machine.")
+_delegate(
+    "campaign",
+    "frogzmq.workbench.campaign.main",
+    "Compare training runs with Gloo and with frogzmq on an emulated network, and write a report.",
+)
 
 
 @app.command(context_settings=DELEGATED_COMMAND)
@@ -542,14 +547,6 @@ def service(ctx: typer.Context) -> None:
     from frogzmq.cli.service import app as command
 
     command(args=ctx.args, prog_name="frogzmq service")
-
-
-@app.command(context_settings=DELEGATED_COMMAND)
-def bench(ctx: typer.Context) -> None:
-    """Benchmark frogzmq against Gloo on this machine."""
-    from frogzmq.workbench.bench.main import app as command
-
-    command(args=ctx.args, prog_name="frogzmq bench")
 
 
 @app.command(context_settings=DELEGATED_COMMAND)
@@ -567,14 +564,6 @@ def lab(ctx: typer.Context) -> None:
     command.command("bench")(measure)
     command.command("team")(team)
     command(args=ctx.args, prog_name="frogzmq lab")
-
-
-@app.command(context_settings=DELEGATED_COMMAND)
-def campaign(ctx: typer.Context) -> None:
-    """Compare training runs with Gloo and with frogzmq on an emulated network, and write a report."""
-    from frogzmq.workbench.campaign.main import app as command
-
-    command(args=ctx.args, prog_name="frogzmq campaign")
 
 
 @app.command()
