@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -150,12 +149,8 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
         elif once:
             print(json.dumps(snapshot | {"overview": _with_runs(overview, runs)}, indent=2))
         else:
-            while True:
-                overview = feed.read().overview()
-                run_feed.keep_current()
-                runs = shown_runs(run_feed.runs(overview), RECENT_RUNS)
+            while True:  # until the peer has exited, which makes `snapshot()` raise
                 print(json.dumps(peer.snapshot() | {"overview": _with_runs(overview, runs)}), flush=True)
-                # Read the feed at least once a second, because a report is timestamped when it is read.
-                for _ in range(slices := math.ceil(interval_s)):
-                    peer.wait_for_exit(interval_s / slices)  # if it has exited, the next snapshot raises
-                    feed.read()
+                run_feed.keep_current()
+                overview = feed.read(interval_s).overview()
+                runs = shown_runs(run_feed.runs(overview), RECENT_RUNS)
