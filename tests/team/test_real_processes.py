@@ -13,7 +13,7 @@ from support.team.members import Members
 from support.team.teams import Script, check_diloco_training, check_training, start_processes, steps_of
 
 import frogzmq
-from frogzmq.cli.monitor.details import Lenient, _jobs
+from frogzmq.cli.monitor.feed import read_state_once
 
 pytestmark = pytest.mark.integration
 
@@ -59,10 +59,9 @@ def test_faster_member_gets_a_larger_batch_and_peek_shows_it(members: Members, p
     fast, slow = start_processes(members, *(Script(sample_s=each, awaits=(6, 3)) for each in (0.0, 0.1)))
     members.collect_until(lambda: 5 in steps_of(fast) and 5 in steps_of(slow))
     assert steps_of(fast)[5]["batch_size"] > steps_of(slow)[5]["batch_size"]
-    snapshot = peer.wait_for(
-        lambda now: sum(row["share"] > 0 and row["step"] == 6 for row in now["teams"]) == 2, 60
-    )
-    assert sum("samples per step" in line.plain for line in _jobs(Lenient.of(snapshot))) == 2
+    peer.wait_for(lambda now: sum(row["share"] > 0 and row["step"] == 6 for row in now["teams"]) == 2, 60)
+    jobs = read_state_once(peer.runtime_dir).overview()["jobs"]
+    assert sum(process["share"] > 0 for job in jobs for process in job["processes"]) == 2
 
 
 def test_the_log_and_peek_show_the_measured_speedup(members: Members, peer: PeerProcess) -> None:

@@ -115,7 +115,7 @@ def test_straggler_is_reported_and_waiting_uses_little_cpu(tmp_path: Path) -> No
         assert match, text
         assert int(match[1]) > 30
     for group in past_groups:
-        print(stragglers(group, {}))
+        print(stragglers(group))
         assert group["waits"]["for"][0]["ranks"] == [1]
     # Subtract the CPU time of the same steps without a straggler, which is the rank's own work.
     waited_s = first["throttled"][0]
