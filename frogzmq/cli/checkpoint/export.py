@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -132,7 +132,7 @@ def export_weights(name: str, path: Path, run_id: str, *, last: bool) -> None:
     directory = _checkpoint_directory(name)
     if directory is None:
         with StoreClient() as client, Store.of_peer() as store:
-            _export_job(client, store, CheckpointCatalog(client), name, run_id, path, last)
+            _export_job(client, store, name, run_id, path, last)
     elif run_id:
         raise ConfigError(f"--run selects a run of a job, but {name} is a checkpoint directory.")
     else:
@@ -175,16 +175,9 @@ def _export_directory(files: CheckpointFiles, path: Path, last: bool) -> None:
 
 
 # ------------------------------------------------------------------------------ from the peers
-def _export_job(
-    client: StoreClient,
-    store: Store,
-    catalog: CheckpointCatalog,
-    name: str,
-    run_id: str,
-    path: Path,
-    last: bool,
-) -> None:
+def _export_job(client: StoreClient, store: Store, name: str, run_id: str, path: Path, last: bool) -> None:
     """Try the checkpoints of one run, newest first. If it is still training, new ones replace the old."""
+    catalog = CheckpointCatalog(client)
     runs = catalog.runs_of(name, run_id)
     first = runs[0][0]
     source = f"job {first.label.job!r} (run {first.run})"
@@ -222,46 +215,31 @@ def _export_job(
 def _export_listing(client: StoreClient, store: Store, listing: Listing, path: Path, last: bool) -> _Weights:
     manifest, index = client.read_manifest(listing.digest, list(listing.holders), timeout_s=STALL_TIMEOUT_S)
     weights = _Weights.of(states.from_content(manifest, index), last)
-
-    def fetch(chunks: list[ChunkRef], on_chunk: Callable[[str, bytes], None]) -> None:
-        holders = {peer: [chunk.digest for chunk in chunks] for peer in listing.holders}
-        client.fetch_chunks(chunks, holders, on_chunk, stall_timeout_s=STALL_TIMEOUT_S, urgent=False)
-
-    weights.write(path, _BatchReader(states.safetensors_chunks(weights.tensors), store, fetch).read)
+    chunks = _read_in_order(client, store, listing, states.safetensors_chunks(weights.tensors))
+    weights.write(path, lambda _digest: next(chunks))
     return weights
 
 
-class _BatchReader:
-    """Reads chunks in a known order, and fetches those that this machine lacks in batches.
+def _read_in_order(
+    client: StoreClient, store: Store, listing: Listing, order: list[ChunkRef]
+) -> Iterator[bytes | None]:
+    """Yield the data of each chunk, and fetch those that this machine lacks in batches.
 
     Nothing is added to the store, so an export needs no disk space besides its file.
     """
-
-    def __init__(
-        self,
-        order: list[ChunkRef],
-        store: Store,
-        fetch: Callable[[list[ChunkRef], Callable[[str, bytes], None]], None],
-    ) -> None:
-        self._order = order
-        self._store = store
-        self._fetch = fetch
-        self._position = 0
-        self._batch: dict[str, bytes] = {}
-
-    def read(self, digest: str) -> bytes | None:
-        data = self._batch.get(digest) or self._store.read_chunk(digest)
+    batch: dict[str, bytes] = {}
+    for position, chunk in enumerate(order):
+        data = batch.get(chunk.digest) or store.read_chunk(chunk.digest)
         if data is None:
-            self._batch = {}
-            self._fetch(self._next_batch(), self._batch.__setitem__)
-            data = self._batch.get(digest)
-        self._position += 1
-        return data
-
-    def _next_batch(self) -> list[ChunkRef]:
-        end, size = self._position, 0
-        while end < len(self._order) and size < BATCH_BYTES:
-            size += self._order[end].size
-            end += 1
-        current, *upcoming = self._order[self._position : end]
-        return list(dict.fromkeys([current, *self._store.missing(upcoming)]))
+            batch.clear()
+            end, size = position, 0
+            while end < len(order) and size < BATCH_BYTES:
+                size += order[end].size
+                end += 1
+            wanted = list(dict.fromkeys([chunk, *store.missing(order[position + 1 : end])]))
+            holders = {peer: [ref.digest for ref in wanted] for peer in listing.holders}
+            client.fetch_chunks(
+                wanted, holders, batch.__setitem__, stall_timeout_s=STALL_TIMEOUT_S, urgent=False
+            )
+            data = batch.get(chunk.digest)
+        yield data
