@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 from transformers import GenerationConfig
-from transformers.utils import CONFIG_NAME, GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
+from transformers.utils import CONFIG_NAME, GENERATION_CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME
 from transformers.utils import logging as progress
 
 from frogzmq.base.files import check_parent_dir, disk_of, explain_os_errors
@@ -116,40 +115,34 @@ def _merged_parts(model: Any, blocks: list[str], steps: Steps) -> Iterator[dict[
     yield rest
 
 
-def _write_parts(model: Any, steps: Steps, directory: Path) -> Iterator[None]:
-    """Write each part of the model to ``model.safetensors``, and yield so that the caller can rename it."""
+def _write_parts(model: Any, steps: Steps, directory: Path) -> list[Path]:
+    """Write each part of the model to a file of its own, and return those files."""
     vars(model).pop("hf_quantizer", None)  # save_pretrained() would ask it for the whole state
     generation_config = getattr(model, "generation_config", None)
     if generation_config is not None:  # save_pretrained() refuses some settings that load and work
         model.generation_config = GenerationConfig()
     blocks = list(streamable_weights(model))
+    parts = []
     with torch.no_grad(), ExitStack() as stack:
         bar = stack.enter_context(progress.tqdm(range(len(blocks) + 1), desc="Merging blocks"))
         if progress.is_progress_bar_enabled():  # each call below would show its own bar
             progress.disable_progress_bar()
             stack.callback(progress.enable_progress_bar)
-        for _, part in zip(bar, _merged_parts(model, blocks, steps), strict=True):
-            model.save_pretrained(directory, state_dict=part, max_shard_size=sys.maxsize)
-            yield
+        for number, part in zip(bar, _merged_parts(model, blocks, steps), strict=True):
+            model.save_pretrained(directory, state_dict=part, max_shard_size=sys.maxsize, variant=str(number))
+            parts.append(directory / f"model.{number}.safetensors")
     if generation_config is not None:
         generation_config.to_json_file(directory / GENERATION_CONFIG_NAME)
-
-
-def _write_ignored(base: Base, directory: Path) -> Iterator[None]:
-    """Write the tensors that the model's class ignores, like ``_write_parts``."""
-    for path in base.keys:
-        if tensors := base.read_ignored(path):
-            save_file(tensors, directory / SAFE_WEIGHTS_NAME, {"format": "pt"})
-            yield
+    return parts
 
 
 def _write_shards(base: Base, steps: Steps, directory: Path) -> set[str]:
     """Write the weights and their index, and return the names of the tensors."""
-    # Until the end, the files have other names, because save_pretrained() deletes earlier shards.
-    parts: list[Path] = []
-    for _ in chain(_write_parts(base.model, steps, directory), _write_ignored(base, directory)):
-        parts.append(directory / f"part-{len(parts)}.incomplete")
-        files.replace(directory / SAFE_WEIGHTS_NAME, parts[-1])
+    parts = _write_parts(base.model, steps, directory)
+    for path in base.keys:
+        if tensors := base.read_ignored(path):
+            parts.append(directory / f"model.{len(parts)}.safetensors")
+            save_file(tensors, parts[-1], {"format": "pt"})
     weight_map: dict[str, str] = {}
     total_size = 0
     for number, part in enumerate(parts, 1):
