@@ -101,13 +101,12 @@ def predict_fit(
                 raise ConfigError(f"{base} is already quantized in another format. Remove --4bit.")
             options["quantization_config"] = nf4_config()
         model, load_config = _build_empty(_model_class(config, revision), config, stored, options)
-    quantizer = load_config.hf_quantizer
     placement = place(measure(model, load_config), choose_budgets(device, max_memory, local_process_count()))
     download = _space(Path(constants.HF_HUB_CACHE), sum(shard.missing_bytes for shard in shards))
     converted = _space(default_offload_folder(), _converted_bytes(model, load_config, placement, stored))
     problems = [
-        find_problem(placement, device, quantizer),
-        *_format_problems(placement, quantizer, set(dtypes.values())),
+        find_problem(placement, device, load_config.hf_quantizer),
+        *_format_problems(placement, set(dtypes.values())),
         *_disk_problems(download, converted),
     ]
     return Fit(
@@ -188,14 +187,8 @@ def _space(directory: Path, needed: int) -> Space:
     return Space(directory, needed, disk.mount, disk.free)
 
 
-def _format_problems(placement: Placement, quantizer: Any, dtypes: set[str]) -> list[str]:
+def _format_problems(placement: Placement, dtypes: set[str]) -> list[str]:
     problems = []
-    options = getattr(quantizer, "quantization_config", None)
-    if placement.is_streamed and not getattr(options, "dequantize", True):
-        problems.append(
-            "This checkpoint can also be streamed if load_model() gets "
-            f"quantization_config={type(options).__name__}(dequantize=True)."
-        )
     if placement.is_streamed and (others := dtypes - STREAMABLE_DTYPES.keys()):
         problems.append(
             f"Its {', '.join(sorted(others))} tensors cannot be streamed. Use an unquantized checkpoint, or "

@@ -85,11 +85,13 @@ def find_problem(placement: Placement, device: torch.device, quantizer: Any) -> 
     options = getattr(quantizer, "quantization_config", None)
     is_plain = quantizer is None or getattr(options, "dequantize", False)
     if placement.is_streamed and not (is_plain or getattr(options, "load_in_4bit", False)):
+        remedy = "BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type='nf4') and an unquantized model"
+        if hasattr(options, "dequantize"):
+            remedy = f"quantization_config={type(options).__name__}(dequantize=True)"
         return (
             f"Its weights ({format_bytes(placement.size.total)}) exceed the budget of "
             f"{format_bytes(placement.budgets.whole)} on {device}, and only unquantized weights and "
-            "bitsandbytes' 4-bit weights can be streamed. Use BitsAndBytesConfig(load_in_4bit=True, "
-            f"bnb_4bit_quant_type='nf4') with an unquantized checkpoint, or raise max_memory or "
+            f"bitsandbytes' 4-bit weights can be streamed. Give {CALLER} {remedy}, or raise max_memory or "
             f"{MAX_MEMORY_VARIABLE}."
         )
     return ""
