@@ -18,30 +18,13 @@ from torch import Tensor
 
 from frogzmq.base.platform import files
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.store.states import SAFETENSORS_DTYPES
 from frogzmq.streaming.buffers import new_buffer
 from frogzmq.streaming.files import Region, WeightFile
 
 _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 100_000_000  # the format's limit
-STREAMABLE_DTYPES = {
-    "BOOL": torch.bool,
-    "U8": torch.uint8,
-    "I8": torch.int8,
-    "U16": torch.uint16,
-    "I16": torch.int16,
-    "U32": torch.uint32,
-    "I32": torch.int32,
-    "U64": torch.uint64,
-    "I64": torch.int64,
-    "F8_E4M3": torch.float8_e4m3fn,
-    "F8_E5M2": torch.float8_e5m2,
-    "F8_E8M0": torch.float8_e8m0fnu,
-    "F16": torch.float16,
-    "BF16": torch.bfloat16,
-    "F32": torch.float32,
-    "F64": torch.float64,
-    "C64": torch.complex64,
-}
+STREAMABLE_DTYPES = {code: getattr(torch, name) for name, code in SAFETENSORS_DTYPES.items()}
 
 _Origins: TypeAlias = dict[int, tuple["weakref.ref[torch.UntypedStorage]", Region]]
 """The storage and the place of each tensor that has been read, by its address."""

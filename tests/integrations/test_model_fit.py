@@ -188,11 +188,11 @@ def test_fit_does_not_quantize_a_checkpoint_twice(tmp_path):
     assert "Remove --4bit" in run("fit", tmp_path / "fp8", "--4bit", code=2)
 
 
-def test_fit_accepts_a_dtype_that_cannot_be_streamed(tmp_path, monkeypatch, hub):
+def test_fit_and_the_loader_accept_an_unusual_dtype(tmp_path, monkeypatch, hub):
     base = save_fp8(tmp_path / "hub" / "model", torch.float8_e4m3fnuz)
     for name in (base, "org/model"):
-        assert "F8_E4M3FNUZ tensors cannot be streamed" in run("fit", name, "--max-memory", "0", code=1)
-        assert_predicted(fit(name, "--max-memory", "1GB"), monkeypatch, name, max_memory="1GB")
+        for budget in ("0", "1GB"):
+            assert_predicted(fit(name, "--max-memory", budget), monkeypatch, name, max_memory=budget)
 
 
 def test_fit_mentions_the_memory_for_training(tmp_path):

@@ -104,20 +104,11 @@ def predict_fit(
     placement = place(measure(model, load_config), choose_budgets(device, max_memory, local_process_count()))
     download = _space(Path(constants.HF_HUB_CACHE), sum(shard.missing_bytes for shard in shards))
     converted = _space(default_offload_folder(), _converted_bytes(model, load_config, placement, stored))
-    problems = [
-        find_problem(placement, device, load_config.hf_quantizer),
-        *_format_problems(placement, set(dtypes.values())),
-        *_disk_problems(download, converted),
-    ]
-    return Fit(
-        type(model).__name__,
-        str(load_config.dtype).removeprefix("torch."),
-        str(device),
-        placement,
-        download,
-        converted,
-        list(filter(None, problems)),
-    )
+    problems = _disk_problems(download, converted)
+    if problem := find_problem(placement, device, load_config.hf_quantizer):
+        problems.insert(0, problem)
+    dtype = str(load_config.dtype).removeprefix("torch.")
+    return Fit(type(model).__name__, dtype, str(device), placement, download, converted, problems)
 
 
 def nf4_config() -> BitsAndBytesConfig:
@@ -185,16 +176,6 @@ def _converted_bytes(
 def _space(directory: Path, needed: int) -> Space:
     disk = disk_of(directory)
     return Space(directory, needed, disk.mount, disk.free)
-
-
-def _format_problems(placement: Placement, dtypes: set[str]) -> list[str]:
-    problems = []
-    if placement.is_streamed and (others := dtypes - STREAMABLE_DTYPES.keys()):
-        problems.append(
-            f"Its {', '.join(sorted(others))} tensors cannot be streamed. Use an unquantized checkpoint, or "
-            "raise --max-memory."
-        )
-    return problems
 
 
 def _disk_problems(download: Space, converted: Space) -> list[str]:
