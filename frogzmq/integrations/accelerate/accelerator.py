@@ -100,7 +100,6 @@ class TeamAccelerator(Accelerator):
         self._prepared = Prepared()
         self._training_loader: tuple[Any, bool] | None = None  # with whether to move batches to the device
         self._parts: Parts | None = None
-        self._team: Team | None = None
         self._run: Run | None = None
         self._iterator: Callable[[], Generator[Any, None, None] | None] = lambda: None
         self._tracker_arguments: tuple[str, Any, Any] | None = None  # until the trackers are created
@@ -124,10 +123,9 @@ class TeamAccelerator(Accelerator):
     @property
     def team(self) -> Team:
         """The team. Use it only after all objects have been prepared and registered."""
-        if self._team is None:
-            self._parts = Parts(self._prepared)
-            self._team = self._parts.create_team(self._team_options, self.scaler)
-        return self._team
+        if self._parts is None:
+            self._parts = Parts(self._prepared, self._team_options, self.scaler)
+        return self._parts.team
 
     @property
     def global_step(self) -> int:
@@ -158,7 +156,7 @@ class TeamAccelerator(Accelerator):
 
     # ------------------------------------------------------------------------------------ preparing
     def _reject_if_late(self, what: str) -> None:
-        if self._team is not None:
+        if self._parts is not None:
             raise ConfigError(
                 f"TeamAccelerator: Cannot add {what}, because the team already exists. Do that before the "
                 "first use of the training loader or of accelerator.team."
@@ -221,7 +219,7 @@ class TeamAccelerator(Accelerator):
             steps=self._max_steps or unlimited_steps,
             seed=self.dataloader_config.data_seed,
         )
-        steps = Steps(team, self._parts, self.gradient_accumulation_steps, uses_diloco)
+        steps = Steps(self._parts, self.gradient_accumulation_steps, uses_diloco)
         # The functions of `atexit` run too late, because they cannot start the checkpoint's threads.
         threading._register_atexit(partial(self._end_at_exit, os.getpid()))  # type: ignore[attr-defined]
         return Run(steps, Epochs(team, batches, uses_diloco), loader, self._max_steps)

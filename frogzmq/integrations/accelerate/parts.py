@@ -14,7 +14,6 @@ from torch.utils._pytree import tree_leaves
 from frogzmq.errors import ConfigError
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.team.state.preflight import schedulers_left_out
-from frogzmq.team.team import Team
 
 MAX_RESET_BYTES = 1 << 20  # a larger state, such as averaged weights, is not copied for `Registered.reset`
 
@@ -90,20 +89,19 @@ class Prepared:
 
 
 class Parts:
-    """The shared state of a script. With DiLoCo, the team shares only ``model``.
+    """The shared state of a script, and its team. With DiLoCo, the team shares only ``model``.
 
     Attributes:
         unshared: The prepared models that are neither trained nor registered, by their names in messages.
     """
 
-    def __init__(self, prepared: Prepared) -> None:
+    def __init__(self, prepared: Prepared, options: TeamOptions, scaler: Any) -> None:
         if prepared.optimizer is None:
             raise ConfigError("TeamAccelerator: There is no team before prepare() has got an optimizer.")
         _reject_unprepared_schedulers(prepared)
         self.optimizer = prepared.optimizer
         self.model = _trained_model(prepared)
         self.epoch_loss = EpochLoss()
-        self._schedulers = prepared.schedulers
         known = {id(item) for item in (prepared.optimizer, *prepared.models, *prepared.schedulers)}
         others = [item for item in prepared.registered if id(_unwrapped(item)) not in known]
         # A prepared model that is not trained, such as an EMA, comes last. Checkpoints number these objects.
@@ -117,11 +115,9 @@ class Parts:
             for model in untrained
             if shared.isdisjoint(weight.data_ptr() for weight in model.parameters())
         }
-
-    def create_team(self, options: TeamOptions, scaler: Any) -> Team:
-        parts = {f"scheduler{index or ''}": part for index, part in enumerate(self._schedulers)}
+        parts = {f"scheduler{index or ''}": part for index, part in enumerate(prepared.schedulers)}
         parts |= {f"registered{index}": part for index, part in enumerate(self._registered)}
-        return options.create_team(
+        self.team = options.create_team(
             self.model, self.optimizer, scaler=scaler, epoch_loss=self.epoch_loss, **parts
         )
 

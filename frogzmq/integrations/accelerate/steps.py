@@ -14,7 +14,6 @@ from frogzmq.integrations.accelerate.parts import Parts
 from frogzmq.integrations.changes import refusing_changes
 from frogzmq.integrations.epochs import advance_scheduler
 from frogzmq.team.batches import MicroBatches
-from frogzmq.team.team import Team
 
 ACCUMULATION_ADVICE = (
     "Members get different numbers of batches in a step. To accumulate gradients, pass "
@@ -60,8 +59,8 @@ class Steps:
         synced_schedulers: With DiLoCo, those that the loop steps, which are kept at the team's step.
     """
 
-    def __init__(self, team: Team, parts: Parts, accumulation_steps: int, uses_diloco: bool) -> None:
-        self.team = team
+    def __init__(self, parts: Parts, accumulation_steps: int, uses_diloco: bool) -> None:
+        self.team = parts.team
         self.parts = parts
         self.uses_diloco = uses_diloco
         self._weights = LossWeights(parts.model, accumulation_steps)
