@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import replace
 from inspect import signature
 from typing import Any
 
@@ -107,15 +106,6 @@ class TeamOptions:
         Raises:
             ConfigError: If the script asks to split the batches of a batch sampler.
         """
-        return replace(
-            self._choose_division(data, accumulation, reason, flag),
-            may_shrink=self.whole_batches is False or reason == "",
-            smaller_batches=f"Lower the batch size, and raise {accumulation} by the same factor",
-        )
-
-    def _choose_division(
-        self, data: LoaderParts, accumulation: str, reason: str | None, flag: str
-    ) -> Division:
         whole, split = option("whole_batches=True"), option("whole_batches=False")
         advice = f"To use all members, raise {accumulation}"
         if flag and self.program_run is not None:
@@ -129,13 +119,18 @@ class TeamOptions:
                     f"{self._caller}: The training DataLoader has a custom batch_sampler, whose batches "
                     f"cannot be split. Pass {whole}."
                 )
-            return Division(True, idle_advice=f"The batch sampler's batches cannot be split. {advice}.")
-        advice += f". If the loss is a plain mean, you can pass {split} to {self._caller} instead."
-        if self.whole_batches is not None:
-            return Division(self.whole_batches, idle_advice=advice)
-        if not reason or self.uses_diloco:
-            return Division()
-        return Division(True, idle_advice=f"Batches are not split because {reason}. {advice}")
+            is_whole, advice = True, f"The batch sampler's batches cannot be split. {advice}."
+        else:
+            is_whole = bool(self.whole_batches)
+            advice += f". If the loss is a plain mean, you can pass {split} to {self._caller} instead."
+            if self.whole_batches is None and reason and not self.uses_diloco:
+                is_whole, advice = True, f"Batches are not split because {reason}. {advice}"
+        return Division(
+            is_whole,
+            idle_advice=advice,
+            may_shrink=self.whole_batches is False or reason == "",
+            smaller_batches=f"Lower the batch size, and raise {accumulation} by the same factor",
+        )
 
     def create_team(self, model: nn.Module, optimizer: Any, **parts: Any) -> Team:
         """Create the team. ``parts`` are the other objects with a state. None stands for an absent one."""
