@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -22,9 +22,6 @@ from frogzmq.integrations.transformers.workload import Workload
 from frogzmq.team.batches import MicroBatches
 from frogzmq.team.state.checkpoint.stops import keep_stop
 from frogzmq.team.team import Team
-
-Report = Callable[[Any, float | None], None]
-"""Logs, evaluates and saves as the trainer's control asks, given the gradient norm and the learning rate."""
 
 
 class TrainerLoop:
@@ -58,12 +55,13 @@ class TrainerLoop:
         trainer.state.global_step = trainer._initial_global_step = team.step
         trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
 
-    def run(self, model: nn.Module, batches_per_epoch: int, report: Report) -> None:
+    def run(self, model: nn.Module, batches_per_epoch: int, ignored_keys: Any, start_time: float) -> None:
         """Train until the team's run is over. The trainer has already announced the first epoch."""
         trainer = self._trainer
         self._model = model
         self._micro_batches_per_epoch = batches_per_epoch // self._workload.passes
-        self._report_with = report
+        self._ignored_keys = ignored_keys  # in evaluations
+        self._start_time = start_time
         self._gradients = self._workload.gradients(model, self._team, self.metrics)
         self._progress.modules.discover()  # callbacks may have created some when training began
         is_announced = True
@@ -188,9 +186,13 @@ class TrainerLoop:
         self._report()
 
     def _report(self) -> None:
+        """Log, evaluate and save as the trainer's control asks."""
         trainer = self._trainer
         self.metrics.prepare_log()
-        self._report_with(self._grad_norm, self._learning_rate)
+        loss, epoch, rate = trainer._tr_loss, int(trainer.state.epoch), self._learning_rate
+        trainer._maybe_log_save_evaluate(
+            loss, self._grad_norm, self._model, None, epoch, self._ignored_keys, self._start_time, rate
+        )
         if trainer.control.should_training_stop:
             if trainer.state.global_step < trainer.state.max_steps:
                 Team.stop(self._team)  # not an explicit stop

@@ -215,17 +215,10 @@ class TeamTrainer(Trainer):
         self, *, model: Any, steps_in_epoch: int, ignore_keys_for_eval: Any, start_time: float, **_: Any
     ) -> None:
         """Run all epochs, because the team decides where each one begins and ends."""
-
-        def report(grad_norm: Any, learning_rate: float | None) -> None:
-            epoch = int(self.state.epoch)
-            self._maybe_log_save_evaluate(
-                self._tr_loss, grad_norm, model, None, epoch, ignore_keys_for_eval, start_time, learning_rate
-            )
-
         assert self._team_loop is not None
         self._has_entered_team_loop = True
         with self._team_loop.keeping_explicit_stop():
-            self._team_loop.run(model, steps_in_epoch, report)
+            self._team_loop.run(model, steps_in_epoch, ignore_keys_for_eval, start_time)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         assert self._team_loop is not None
