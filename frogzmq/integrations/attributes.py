@@ -21,4 +21,4 @@ def replaced_items(items: MutableMapping[str, Any], values: dict[str, Any]) -> I
     finally:
         items.update(before)
         for name in values.keys() - before.keys():
-            del items[name]
+            items.pop(name, None)

@@ -74,11 +74,14 @@ class RunDirectory:
     def _has_checkpoints(self) -> bool:
         return bool(self.runs())
 
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Keep other members from writing or deleting checkpoints in the directory."""
-        with self._acquire():
-            yield
+    def locked(self) -> AbstractContextManager[object]:
+        """Keep other members from writing or deleting checkpoints in the directory, from this call on."""
+        try:
+            return self._write_lock.acquire(timeout=DISK_TIMEOUT_S)
+        except Timeout:
+            raise DeadlineExceeded(
+                f"Another process has been writing to {self._root} for {DISK_TIMEOUT_S:g} s. Check that disk."
+            ) from None
 
     @contextmanager
     def unlocked(self) -> Iterator[None]:
@@ -89,15 +92,7 @@ class RunDirectory:
             yield
         finally:
             for _ in range(depth):
-                self._acquire()
-
-    def _acquire(self) -> AbstractContextManager[object]:
-        try:
-            return self._write_lock.acquire(timeout=DISK_TIMEOUT_S)
-        except Timeout:
-            raise DeadlineExceeded(
-                f"Another process has been writing to {self._root} for {DISK_TIMEOUT_S:g} s. Check that disk."
-            ) from None
+                self.locked()
 
     @property
     def is_shared_by_slurm_array(self) -> bool:

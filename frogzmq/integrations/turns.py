@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, wraps
 from inspect import isfunction
 from pathlib import Path
@@ -23,6 +23,7 @@ from frogzmq.errors import DeadlineExceeded
 from frogzmq.fabric.client.launches import LaunchInfo
 from frogzmq.fabric.config import TURN_VARIABLE, WORKER_JOB_VARIABLE, environment, mutable_environment
 from frogzmq.fabric.runtime import directories
+from frogzmq.integrations.attributes import replaced_items
 from frogzmq.team.schedule import name_of
 
 logger = logging.getLogger(__name__)
@@ -41,14 +42,13 @@ def _lock_path() -> Path:
     return directories.create(*directories.locate_identity(env)) / f"turn-{name_of(project)[:12]}.lock"
 
 
-def _acquire(lock: FileLock, what: str) -> None:
+def _acquire(lock: FileLock, what: str) -> AbstractContextManager[object]:
     try:
-        lock.acquire(timeout=QUIET_WAIT_S)
-        return
+        return lock.acquire(timeout=QUIET_WAIT_S)
     except Timeout:
         log_routine(logger, "%s is waiting until another member on this machine has prepared its data.", what)
     try:
-        lock.acquire(timeout=TURN_TIMEOUT_S)
+        return lock.acquire(timeout=TURN_TIMEOUT_S)
     except Timeout:
         raise DeadlineExceeded(
             f"{what} has waited {TURN_TIMEOUT_S / 3600:g} hours for another member on this machine to "
@@ -64,14 +64,8 @@ def take_turn(what: str) -> Iterator[None]:
     if has_barrier or TURN_VARIABLE in env:
         yield
         return
-    lock = FileLock(_lock_path())
-    _acquire(lock, what)
-    env[TURN_VARIABLE] = "1"
-    try:
+    with _acquire(FileLock(_lock_path()), what), replaced_items(env, {TURN_VARIABLE: "1"}):
         yield
-    finally:
-        env.pop(TURN_VARIABLE, None)
-        lock.release()
 
 
 def _in_turn(stock: Callable[..., Any]) -> Callable[..., Any]:

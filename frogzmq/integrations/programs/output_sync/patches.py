@@ -7,14 +7,15 @@ import errno
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, partial, wraps
 from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from frogzmq.errors import FrogError
+from frogzmq.integrations.attributes import replaced
 from frogzmq.integrations.programs.hooks import SYNC_OUTPUT_VARIABLE
 from frogzmq.integrations.programs.imports import Patch, replace_in_torch
 from frogzmq.integrations.programs.job_paths import translating_paths
@@ -213,8 +214,7 @@ def _synchronizing_save(stock: Function) -> Function:
     return call
 
 
-@contextmanager
-def _sharing_shards(writer: Any, group: Any) -> Iterator[None]:
+def _sharing_shards(writer: Any, group: Any) -> AbstractContextManager[None]:
     """Synchronize during a save whose first rank joins all ranks' files before it returns."""
     stock, stock_finish = writer.write_data, writer.finish
 
@@ -231,11 +231,7 @@ def _sharing_shards(writer: Any, group: Any) -> Iterator[None]:
             raise FrogError(f"{problem} The consolidated checkpoint would lack the other machines' shards.")
         return stock_finish(*args, **kwargs)
 
-    writer.write_data, writer.finish = write_data, finish
-    try:
-        yield
-    finally:
-        del writer.write_data, writer.finish
+    return replaced(writer, write_data=write_data, finish=finish)
 
 
 def _patch_torch(torch: Any) -> None:
