@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, suppress
 from functools import cache, partial
 from importlib import import_module
+from inspect import getmembers, isfunction
 from typing import Any
 
 import torch
@@ -29,26 +30,14 @@ from frogzmq.integrations.turns import take_turn
 from frogzmq.streaming.omitted import omit_streamed, restore_streamed
 from frogzmq.team.team import Team
 
-_REPLACED_METHODS = (
-    "_configure_launcher",
-    "setup_environment",
-    "setup",
-    "on_exception",
-    "training_step",
-    "backward",
-    "lightning_module_state_dict",
-    "load_model_state_dict",
-    "save_checkpoint",
-    "remove_checkpoint",
-)
-
 
 @cache
 def _with_bases(cls: type, packages: tuple[str, ...]) -> Any:
     """Return a subclass of ``cls`` that is a strategy in each of the packages."""
     bases = [import_module(f"{name}.strategies").SingleDeviceStrategy for name in packages]
+    overrides = [name for name, _ in getmembers(TeamStrategy, isfunction) if not name.startswith("_")]
     for base in bases:
-        require(base, _REPLACED_METHODS)
+        require(base, ["_configure_launcher", *overrides])
     return type(bases[0])(cls.__name__, (cls, *bases), {"__module__": cls.__module__, "_plain_class": cls})
 
 
