@@ -270,7 +270,7 @@ class TeamAccelerator(Accelerator):
             self.sync_gradients = batch.ends_step
         yield
 
-    def backward(self, loss: Tensor, weight: float | Tensor | None = None, **kwargs: Any) -> None:
+    def backward(self, loss: Tensor, weight: float | Tensor | None = None) -> None:
         """Run the backward pass. In the last one of a step, average the gradients and `loss` over the team.
 
         Args:
@@ -279,14 +279,10 @@ class TeamAccelerator(Accelerator):
             weight: The number of terms that `loss` is the mean of. By default, whole batches are weighted
                 as in stock Accelerate. Split ones are weighted as in `Team.backward`. If a Transformers
                 model's loss hides its denominator, that is the number of labels that are not -100.
-            **kwargs: The options of `Tensor.backward`, which are not supported.
 
         Raises:
             ConfigError: If this is not called once for a batch of the training loader.
         """
-        if kwargs:
-            name = next(iter(kwargs))
-            raise ConfigError(f"TeamAccelerator: backward() does not support {name}. Remove that argument.")
         if self._run is None:
             raise ConfigError(
                 "TeamAccelerator: backward() was called outside the loop over the training loader. Pass that "

@@ -15,7 +15,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from frogzmq.errors import ConfigError
 from frogzmq.integrations.launchers import hide_launcher
 from frogzmq.integrations.options import TeamOptions
 from frogzmq.integrations.transformers.devices import limit_arguments_to_one_gpu
@@ -114,8 +113,6 @@ def merge_adapter(
         model = AutoModelForCausalLM.from_pretrained("merged")
         ```
     """
-    if find_spec("peft") is None:
-        raise ConfigError("merge_adapter() needs peft. Run `pip install peft`.")
     from frogzmq.integrations.transformers import merging
 
     base_name = None if base is None else os.fspath(base)
