@@ -64,7 +64,6 @@ class TeamTrainer(Trainer):
     _workload_class: type[Workload] = Workload
     _team_loop: TrainerLoop | None = None
     _imported: str | None = None  # the Trainer's checkpoint that this call of train() starts from
-    _imported_step = 0
     _is_resume_requested = False
     _has_entered_team_loop = False
 
@@ -167,8 +166,9 @@ class TeamTrainer(Trainer):
         team._add_settings(arguments | {"the Trainer's checkpoint": self._describe_import()})
         if self._imported is not None:
             self._import_checkpoint(self._imported, team, loader, workload)
+        own_step = self.state.global_step  # 0, or that of the imported checkpoint
         self._team_loop = TrainerLoop(self, team, progress, workload)
-        if team.step and team.step != self._imported_step:
+        if team.step and team.step != own_step:
             self.args.eval_on_start = False
 
     def _describe_import(self) -> str | None:
@@ -194,7 +194,6 @@ class TeamTrainer(Trainer):
         self._team_progress.counters.epoch_samples = micro_batches * (workload.data.batch_size or 1)
         if hasattr(self, "_buffered_inputs"):
             self._team_progress.counters.tokens = state.num_input_tokens_seen  # TRL counts generations there
-        self._imported_step = state.global_step
         team._skip_to(state.global_step, epoch, micro_batches)
         log_routine(logger, "Loaded the Trainer's checkpoint for step %d from %s.", state.global_step, path)
 
