@@ -22,7 +22,7 @@ from frogzmq.fabric.wire.team import STATE_CHUNK_BYTES, Position, StateManifest,
 ReadChunk = Callable[[str], bytes | None]
 """Returns the verified bytes of the chunk with a digest, or None if it is missing or damaged."""
 
-_SAFETENSORS_DTYPES = {
+SAFETENSORS_DTYPES = {
     "bool": "BOOL",
     "bfloat16": "BF16",
     "complex64": "C64",
@@ -204,13 +204,13 @@ def _safetensors_header(tensors: Mapping[str, TensorEntry], metadata: Mapping[st
     for name, entry in tensors.items():
         if name in header:
             raise ConfigError(f"safetensors reserves the name {name}. Rename that tensor.")
-        if entry.dtype not in _SAFETENSORS_DTYPES:
+        if entry.dtype not in SAFETENSORS_DTYPES:
             raise ConfigError(
                 f"{name} has the dtype {entry.dtype}, which safetensors does not support. Load the state "
                 "in Python instead."
             )
         end = offset + tensor_bytes(entry)
-        dtype = _SAFETENSORS_DTYPES[entry.dtype]
+        dtype = SAFETENSORS_DTYPES[entry.dtype]
         header[name] = {"dtype": dtype, "shape": entry.shape, "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
