@@ -12,7 +12,6 @@ from frogzmq.fleet.commands import EXIT_ERROR
 from frogzmq.fleet.remote.launcher.fetching import Fetch, is_running
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep, list_sweeps, require_same_protocol
-from frogzmq.fleet.remote.launcher.missing_output import explain_missing_output
 from frogzmq.fleet.remote.launcher.outcome import Ending, outcome_of, sweep_exit_code
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.session import summary
@@ -98,7 +97,6 @@ class Conclusion:
                 is_complete = self._conclude_line(job, job.info.sweep.line)
             else:
                 is_complete = self._conclude_job(job) and (has_log or self._was_followed)
-            self._explain_missing_output(job)
             self._incomplete.pop(job.job_id, None)  # an earlier attempt
             if not is_complete:
                 self._incomplete[job.job_id] = job
@@ -212,12 +210,6 @@ class Conclusion:
             "has them."
         )
         return True
-
-    def _explain_missing_output(self, job: Job) -> None:
-        failed = [machine for machine, status in job.known.items() if status.state is JobState.FAILED]
-        sources = [self._session.logs.source(job, machine) for machine in failed]
-        for text in explain_missing_output(job, "\n".join(map(self._display.recent_output, sources))):
-            self._display.say(text)
 
 
 def _is_live(job: Job) -> bool:
