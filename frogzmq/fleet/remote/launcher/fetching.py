@@ -36,9 +36,8 @@ from frogzmq.fleet.remote.launcher.machines import Absence, Machine
 from frogzmq.fleet.remote.launcher.other_files import OtherFilesDelivery, has_returned
 from frogzmq.fleet.remote.launcher.paths import overlap
 from frogzmq.fleet.remote.launcher.records import AwaitedRecord, Records
-from frogzmq.fleet.remote.launcher.results import Delivery, Offer, display_name
+from frogzmq.fleet.remote.launcher.results import Delivery, display_name
 from frogzmq.fleet.remote.names import join_names, quote_job
-from frogzmq.fleet.remote.snapshots import Snapshot
 
 POLL_S = 1.0
 STALL_TIMEOUT_S = 600.0  # for a worker that makes no progress in reading the files
@@ -184,13 +183,7 @@ class Fetch:
         runtime = self._cluster.calls.directory
         try:
             replies = self._request(machines, command, other_files=kind is OtherFilesDelivery)
-            offers = [
-                Offer(
-                    machine, Snapshot(reply.content, reply.attributes), reply.synchronized, reply.unfinished
-                )
-                for machine, reply in replies.items()
-                if reply.content
-            ]
+            offers = {machine: reply for machine, reply in replies.items() if reply.content}
             if not offers:
                 if replies:
                     self._display.say(f"The job has written no {kind.WHAT} yet.")

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from frogzmq.base.files import explain_os_errors
 from frogzmq.base.platform.shell import quote
@@ -19,7 +18,7 @@ from frogzmq.fabric.store import staging
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.importing import absolute_path
 from frogzmq.fabric.store.spans import COARSE_TICK_NS
-from frogzmq.fabric.wire.launch import JobState, JobStatus, Results
+from frogzmq.fabric.wire.launch import FilesReply, JobState, JobStatus, Results
 from frogzmq.fabric.wire.outputs import SyncPoint
 from frogzmq.fleet.remote.launcher.destination import Destination, job_versions
 from frogzmq.fleet.remote.launcher.differences import Comparison, Staged
@@ -41,15 +40,6 @@ from frogzmq.fleet.remote.names import ATTEMPT_ID_CHARS, is_chunk, join_names, q
 from frogzmq.fleet.remote.snapshots import Snapshot
 
 _DIGEST_CHARS = 64
-
-
-class Offer(NamedTuple):
-    """What a machine has of a job."""
-
-    machine: Machine
-    snapshot: Snapshot
-    synchronized: SyncPoint | None = None
-    unfinished: Collection[str] = ()  #: As in the ``FilesReply``.
 
 
 class Delivery:
@@ -109,18 +99,21 @@ class Delivery:
     def _has_files(self, status: JobStatus) -> bool:
         return status.results is not Results.NONE
 
-    def run(self, store: Store, offers: Iterable[Offer], fetch: Fetcher, *, again: bool = False) -> bool:
+    def run(
+        self, store: Store, offers: Mapping[Machine, FilesReply], fetch: Fetcher, *, again: bool = False
+    ) -> bool:
         """Return whether all offers are now here. With ``again``, an earlier delivery is repeated.
 
         Raises:
             ConfigError: The directory cannot be written.
         """
         outputs: dict[str, list[Machine]] = {}
-        for machine, snapshot, point, unfinished in offers:
-            outputs.setdefault("".join(snapshot), []).append(machine)
+        for machine, offer in offers.items():
+            key, unfinished = offer.content + offer.attributes, offer.unfinished
+            outputs.setdefault(key, []).append(machine)
             self._unfinished.update([self._path.name] if self._is_file and unfinished else unfinished)
-            if point is not None and not self._is_live:
-                self._sync_points["".join(snapshot)] = point
+            if offer.synchronized is not None and not self._is_live:
+                self._sync_points[key] = offer.synchronized
         problem = f"Cannot store the {self.WHAT} in {self._name}"
         with explain_os_errors(problem, self._directory, self._advice("DIR")):
             is_new = not self._directory.exists()
