@@ -81,21 +81,15 @@ class Fetch:
             say(f"No machine has results to send for {job.info.output}.")
         command = f"frogzmq logs {'' if self._is_live else '-f '}{self._name}"
         command += f" --output {quote(output)}" if output else ""
-        received, is_stored = self._deliver(Delivery, machines, directory, command, again=output is not None)
+        is_stored = self._deliver(Delivery, machines, directory, command, again=output is not None)
         if self._is_live:
             return is_stored
-        for machine, is_complete in received.items():
-            with suppress(FrogError):  # the worker then keeps the results
-                request = FetchedRequest(id=job.info.id, is_complete=is_complete)
-                self._cluster.request(machine, request, Done)
-                results = Results.FETCHED if is_complete else Results.PARTLY_FETCHED
-                job.statuses[machine] = job.statuses[machine].model_copy(update={"results": results})
         if absent := [machine.name for machine in dict.fromkeys([*job.unended, *silent])]:
             say(
                 f"warning: The results may be incomplete, because {join_names(absent)} "
                 f"has not reported the end of the job. To fetch the rest later, run `{command}`."
             )
-        elif len(received) == len(machines):
+        elif is_stored:
             self._cluster.records.settle(job.job_id)
         return is_stored
 
@@ -128,14 +122,9 @@ class Fetch:
             return False
         command = f"frogzmq logs {self._name} --other-files {quote(directory)}"
         max_bytes = math.inf if is_requested else MAX_OTHER_BYTES
-        received, is_stored = self._deliver(
+        return self._deliver(
             OtherFilesDelivery, machines, directory, command, again=is_requested, max_bytes=max_bytes
         )
-        for machine, is_complete in received.items():
-            with suppress(FrogError):  # the worker then keeps the files
-                request = FetchedRequest(id=self._job.id, is_complete=is_complete, other_files=True)
-                self._cluster.request(machine, request, Done)
-        return is_stored
 
     def list_other_files(self) -> bool:
         """Name the other files that have not come back, and return whether there are any."""
@@ -176,18 +165,18 @@ class Fetch:
         *,
         again: bool,
         max_bytes: float = math.inf,
-    ) -> tuple[dict[Machine, bool], bool]:
-        """Return ``Delivery.received``, and whether the files of all ``machines`` were stored."""
+    ) -> bool:
+        """Return whether the files of all ``machines`` were stored."""
         if not machines:
-            return {}, True
-        runtime = self._cluster.calls.directory
+            return True
+        runtime, other_files = self._cluster.calls.directory, kind is OtherFilesDelivery
         try:
-            replies = self._request(machines, command, other_files=kind is OtherFilesDelivery)
+            replies = self._request(machines, command, other_files=other_files)
             offers = {machine: reply for machine, reply in replies.items() if reply.content}
             if not offers:
                 if replies:
                     self._display.say(f"The job has written no {kind.WHAT} yet.")
-                return {}, len(replies) == len(machines)
+                return len(replies) == len(machines)
             has_file = kind is Delivery and any(reply.is_file for reply in replies.values())
             delivery = kind(
                 self._job,
@@ -204,10 +193,20 @@ class Fetch:
             with suppress(OSError):
                 self._display.say(f"Interrupted. To fetch the files later, run `{command}`.")
             raise
-        received = {
-            machine: whole and not replies[machine].omitted for machine, whole in delivery.received.items()
-        }
-        return received, is_stored and len(replies) == len(machines)
+        if not self._is_live:
+            for machine, is_whole in delivery.received.items():
+                self._confirm(machine, is_whole and not replies[machine].omitted, other_files=other_files)
+        return is_stored and len(replies) == len(machines)
+
+    def _confirm(self, machine: Machine, is_complete: bool, *, other_files: bool) -> None:
+        """Tell a worker that its final files have been stored."""
+        statuses = self._job.statuses
+        with suppress(FrogError):  # the worker then keeps the files
+            request = FetchedRequest(id=self._job.id, is_complete=is_complete, other_files=other_files)
+            self._cluster.request(machine, request, Done)
+            if not other_files:
+                results = Results.FETCHED if is_complete else Results.PARTLY_FETCHED
+                statuses[machine] = statuses[machine].model_copy(update={"results": results})
 
     def _request(
         self, machines: list[Machine], command: str, *, other_files: bool
