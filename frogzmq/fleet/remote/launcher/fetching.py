@@ -357,23 +357,15 @@ def warn_about_unfetched(
         return
     names = []
     for job in list_jobs(answers):
-        info = job.info
-        is_open = job.results is Results.UNFETCHED and info.job_id != awaited_id
-        is_own = is_open and info.launcher == cluster.calls.me.peer
-        if is_own and overlap(local_output(cluster.records, job), contents.output):
-            if (launch := cluster.records.launch(job.job_id)) and launch.is_abandoned:
-                continue
-            project = cluster.records.project(launch_id(info))  # its directory may have been renamed
-            if project and (Path(project.root) == contents.root or not os.path.isdir(project.root)):
-                names.append(job.full_name)
+        if job.results is not Results.UNFETCHED or job.job_id == awaited_id:
+            continue
+        launch = cluster.records.launch(job.job_id)
+        if launch is None or launch.is_abandoned or not overlap(launch.output, contents.output):
+            continue
+        if Path(launch.root) == contents.root or not os.path.isdir(launch.root):  # it may have been renamed
+            names.append(job.full_name)
     if names:
         display.say(
             f"warning: This job starts without the unfetched results of {join_names(names)}. To fetch them, "
             f"run `frogzmq logs {quote_job(names[0])} --output DIR`."
         )
-
-
-def local_output(records: Records, job: Job) -> str:
-    """Return where a job's results belong, relative to the directory that it was launched from."""
-    launch = records.launch(job.job_id)
-    return launch.output if launch else job.info.output
