@@ -100,7 +100,6 @@ class Contents:
     project: Scan  # without the outputs
     links: dict[str, str]  # those of the project, and their targets
     script: str
-    search_path: list[str]  # the directories from which the script may import
     shares: list[SharedPath]
     models: list[SharedPath]
     output: str  # empty for a sweep
@@ -180,7 +179,6 @@ def check_contents(
         project=found,
         links=selection.links,
         script=script_file or request.script,
-        search_path=search_path,
         shares=listed,
         models=[lister.shared(name, scope) for name, scope in scopes],
         output=output,

@@ -90,9 +90,7 @@ class ProjectRecord(_Record):
     """Where a launch from this machine took its files from."""
 
     root: str  #: The working directory.
-    search_path: list[str]  #: The directories in it from which the script may import.
     shipped_apart: list[str]  #: The shared paths and the output directory.
-    sync_output: bool = False
     ignored: list[str] = []  #: The outermost paths that were not shipped because of an ignore rule.
 
 

@@ -268,10 +268,8 @@ def _complete(
 
 def _record_launch(records: Records, spec: JobSpec, contents: Contents, expected: Iterable[Machine]) -> None:
     """Remember where a job or a sweep came from, and that the ``expected`` machines will have results."""
-    apart = [share.name for share in contents.shares]
-    apart += contents.output_paths
-    project = ProjectRecord(root=str(contents.root), search_path=contents.search_path, shipped_apart=apart)
-    project.sync_output, project.ignored = spec.sync_output, contents.ignored_paths
+    apart = [*(share.name for share in contents.shares), *contents.output_paths]
+    project = ProjectRecord(root=str(contents.root), shipped_apart=apart, ignored=contents.ignored_paths)
     records.save_project((spec.sweep or spec).id, project)
     if contents.output:
         peers: list[str] = [machine.peer for machine in expected]
