@@ -5,6 +5,7 @@ import random
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -14,7 +15,7 @@ from frogzmq.fabric.store.checkout import checkout
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fleet.remote import project
 from frogzmq.fleet.remote.launcher import preflight
-from frogzmq.fleet.remote.launcher.contents import CommandLine, LocalContext, check_contents
+from frogzmq.fleet.remote.launcher.contents import CommandLine, check_contents
 from frogzmq.fleet.remote.launcher.shipping import add_contents
 
 
@@ -46,8 +47,8 @@ def check(root, script="train.py", *, shell=None, store_bytes=1 << 30, lists_ign
     notes = []
     env = {"HOME": os.fspath(root.parent / "home"), "TOKEN": "secret"} | (shell or {})
     store = Store(root.parent / "store", store_bytes)
-    here = LocalContext(root, env, store)
-    contents = check_contents(CommandLine(script, **fields), here, notes.append)
+    with patch("frogzmq.fleet.remote.launcher.contents.environment", return_value=env):
+        contents = check_contents(CommandLine(script, **fields), root.resolve(), store, notes.append)
     return contents, "\n".join(note for note in notes if lists_ignored or "These ignored paths" not in note)
 
 

@@ -12,6 +12,7 @@ from frogzmq.base.platform.shell import quote
 from frogzmq.base.text import format_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.recipes import identify_command
+from frogzmq.fabric.config import environment
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.listing import path_problem
 from frogzmq.fabric.store.scanning import Scan, Scope, inner_target, scan
@@ -124,23 +125,17 @@ class Contents:
         )
 
 
-class LocalContext(NamedTuple):
-    """What the checks need to know about this machine."""
-
-    root: Path  #: The working directory.
-    env: Mapping[str, str]
-    store: Store
-
-
 def check_contents(
-    request: CommandLine, here: LocalContext, report: Report, sweep: SweepOutputs | None = None
+    request: CommandLine, root: Path, store: Store, report: Report, sweep: SweepOutputs | None = None
 ) -> Contents:
-    """Return what to ship. ``report`` receives notes and warnings.
+    """Return what to ship from the working directory ``root``, which has no links.
+
+    ``report`` receives notes and warnings.
 
     Raises:
         ConfigError: The job could not run on a worker as it was requested.
     """
-    root, env = here.root.resolve(), here.env
+    env = environment()
     variables = read_variables(request, env)
     output = "" if request.output is None else output_path(root, request.output)
     outputs = sweep or SweepOutputs([], {})
@@ -158,10 +153,10 @@ def check_contents(
     shipped = Shipped(root, selection, dict(shares), outputs.all)
     entry_points, script_file, (wanted, local) = _check_program(request, shipped, report)
     report_local_indexes(root, wanted, env, variables, report)
-    lister = _Lister(here.store, root, [share.path for share in named], report)
+    lister = _Lister(store, root, [share.path for share in named], report)
     found = lister.project(shipped, selection)
     results = {number: lister.output(own, request.script) for number, own in outputs.shipped.items()}
-    _check_store(here.store, found, sum(own.size for own in results.values()))
+    _check_store(store, found, sum(own.size for own in results.values()))
     search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
     if local:
         search_path += [path for editable in local.editables for path in editable.paths]

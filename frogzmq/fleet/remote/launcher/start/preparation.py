@@ -15,20 +15,14 @@ from blake3 import blake3
 
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.store import StoreClient
-from frogzmq.fabric.config import environment, locate_runtime_dir, state_dir
+from frogzmq.fabric.config import locate_runtime_dir, state_dir
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.wire import limits
 from frogzmq.fabric.wire.launch import JobSpec
 from frogzmq.fleet.commands import DEFAULT_MAX_RESTARTS
 from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
 from frogzmq.fleet.remote.launcher.connect import find_machines, open_cluster
-from frogzmq.fleet.remote.launcher.contents import (
-    CommandLine,
-    Contents,
-    LocalContext,
-    check_contents,
-    output_path,
-)
+from frogzmq.fleet.remote.launcher.contents import CommandLine, Contents, check_contents, output_path
 from frogzmq.fleet.remote.launcher.destination import job_versions
 from frogzmq.fleet.remote.launcher.differences import is_log
 from frogzmq.fleet.remote.launcher.display import Display
@@ -94,8 +88,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
                 awaited_id = awaited.id
 
         fetch_previous_other_files(records, connect, root, display)
-        here = LocalContext(root, environment(), store)
-        contents = check_contents(command, here, display.say, plan.outputs if plan else None)
+        contents = check_contents(command, root, store, display.say, plan.outputs if plan else None)
         draft = draft_spec(command, contents, options)
         if options.max_restarts and not draft.elastic:
             display.say("warning: --max-restarts has no effect, because only elastic jobs restart members.")
