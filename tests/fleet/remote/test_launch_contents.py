@@ -17,6 +17,8 @@ from frogzmq.fleet.remote import project
 from frogzmq.fleet.remote.launcher import preflight
 from frogzmq.fleet.remote.launcher.contents import CommandLine, check_contents
 from frogzmq.fleet.remote.launcher.shipping import add_contents
+from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
+from frogzmq.fleet.remote.launcher.start.preparation import draft_spec
 
 
 def write(root: Path, files: dict[str, str]) -> None:
@@ -277,12 +279,18 @@ def test_a_package_is_searched_for_elastic_apis(root):
     assert check(root, "installed.module", module=True)[0].elastic_api == ""
 
 
+def shipped_job(root, store, holds, **fields):
+    contents = check(root, **fields)[0]
+    draft = draft_spec(CommandLine("train.py"), contents, LaunchOptions("all"))
+    return add_contents(store, contents, [draft], holds, lambda *_: None)[0]
+
+
 def ship(root, **fields):
     """Return the paths that a worker receives: those of the first share, or else of the project."""
     dest = root.parent / "received"
     with Store(root.parent / "store") as store, ExitStack() as holds:
-        shipment = add_contents(store, check(root, **fields)[0], holds, lambda *_: None)
-        checkout(store, shipment.shares[0].digest if shipment.shares else shipment.project.content, dest)
+        spec = shipped_job(root, store, holds, **fields)
+        checkout(store, spec.shares[0].digest if spec.shares else spec.project, dest)
     return {path.relative_to(dest).as_posix() for path in dest.rglob("*")}
 
 
@@ -308,8 +316,8 @@ def test_editing_any_source_file_sends_under_1_mb_to_three_workers(root):
     with Store(root.parent / "store") as store, ExitStack() as holds:
 
         def chunks():
-            shipment = add_contents(store, check(root)[0], holds, lambda *_: None)
-            return {chunk for digest in shipment.project for chunk in store.manifest(digest).chunks}
+            spec = shipped_job(root, store, holds)
+            return {chunk for digest in spec.digests for chunk in store.manifest(digest).chunks}
 
         before = chunks()
         largest = store.read_chunk(max(before, key=lambda chunk: chunk.size).digest)

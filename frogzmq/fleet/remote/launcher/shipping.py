@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import NamedTuple
 
 from frogzmq.base.platform.processes import raise_open_file_limit
 from frogzmq.fabric.client import recipes
@@ -23,38 +22,17 @@ PROJECT_PACK_BYTES = 16 << 10  # small, because each edit sends a whole pack to 
 Progress = Callable[[str, int, int], None]  # a description, the bytes that are done, and the total
 
 
-class Shipment(NamedTuple):
-    """The digests of a launch's content."""
-
-    project: Snapshot
-    shares: list[Share]
-    models: list[Share]
-    outputs: dict[int, Snapshot]  #: Those that exist, with the keys of ``Contents.outputs``.
-
-    def add_to(self, spec: JobSpec) -> JobSpec:
-        """Return a job with its content, and with the recipe by which a team notices other shared data."""
-        shared = {
-            recipes.SHARE_PREFIX + share.name: share.digest[:DIGEST_CHARS]
-            for share in (*self.shares, *self.models)
-        }
-        fields: dict[str, object] = {
-            "project": self.project.content,
-            "project_attributes": self.project.attributes,
-            "shares": self.shares,
-            "models": self.models,
-            "recipe": recipes.bounded(shared),
-        }
-        if output := self.outputs.get(spec.sweep.line if spec.sweep else 0):
-            fields["shipped_output"] = _as_share(spec.output, output)
-        return spec.model_copy(update=fields)
-
-
 def _as_share(name: str, snapshot: Snapshot) -> Share:
     return Share(name=name, digest=snapshot.content, attributes=snapshot.attributes)
 
 
-def add_contents(store: Store, contents: Contents, holds: ExitStack, progress: Progress) -> Shipment:
-    """Store copies of the project and the outputs, and references to the rest. ``holds`` keeps them."""
+def add_contents(
+    store: Store, contents: Contents, specs: list[JobSpec], holds: ExitStack, progress: Progress
+) -> list[JobSpec]:
+    """Store copies of the project and the outputs, and references to the rest. ``holds`` keeps them.
+
+    Returns the jobs with their content, and with the recipe by which a team notices other shared data.
+    """
 
     def hold(snapshot: Snapshot) -> Snapshot:
         for digest in snapshot.digests:
@@ -75,11 +53,13 @@ def add_contents(store: Store, contents: Contents, holds: ExitStack, progress: P
     )
     hold(project)
     raise_open_file_limit()  # each hold is an open file, and a sweep can have thousands of outputs
-    outputs = {}
-    for number, (local, found) in contents.outputs.items():
+    outputs = {}  # by the id of the job
+    for spec in specs:
+        local, found = contents.output_of(spec)
         if found is not None:  # packed as a worker packs results, so that unchanged ones are not sent back
             report = partial(progress, f"Reading {local}")
-            outputs[number] = hold(add_snapshot(store, found, found.scope.root, copy=True, progress=report))
+            snapshot = hold(add_snapshot(store, found, found.scope.root, copy=True, progress=report))
+            outputs[spec.id] = _as_share(spec.output, snapshot)
     shares, models = [], []
     for share in contents.shares:
         report = partial(progress, f"Reading {share.name}")
@@ -90,4 +70,12 @@ def add_contents(store: Store, contents: Contents, holds: ExitStack, progress: P
         report = partial(progress, f"Reading {model.name}")
         manifest, _ = add_scan(store, listing(model), commit, progress=report)
         models.append(Share(name=model.name, digest=hold(Snapshot(manifest.digest)).content))
-    return Shipment(project, shares, models, outputs)
+    shared = {recipes.SHARE_PREFIX + share.name: share.digest[:DIGEST_CHARS] for share in (*shares, *models)}
+    common = {
+        "project": project.content,
+        "project_attributes": project.attributes,
+        "shares": shares,
+        "models": models,
+        "recipe": recipes.bounded(shared),
+    }
+    return [spec.model_copy(update={**common, "shipped_output": outputs.get(spec.id)}) for spec in specs]

@@ -106,8 +106,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         if not plan:  # a plan has dealt with the earlier jobs of its lines
             warn_about_unfetched(cluster, start.answers, contents, awaited_id, display)
             Recorder(cluster, display.say).record(list_jobs(start.answers))  # before this job displaces one
-        shipment = add_contents(store, contents, stack, display.progress)
-        specs = [shipment.add_to(spec) for spec in specs]
+        specs = add_contents(store, contents, specs, stack, display.progress)
         specs = _check_stored_runs(records, specs, contents, options)
         _check_sizes(cluster, specs)  # again, because the digests take space too
         for spec in specs:
