@@ -245,12 +245,8 @@ def _complete(
     first = specs[0]
     check_spec(first)
     launch_id = (first.sweep or first).id
+    machines, expected = start.assign(launch_id)
     cluster.records.pin(store, launch_id, {digest for spec in specs for digest in spec.digests})
-    try:
-        machines, expected = start.assign(launch_id)
-    except ConfigError:
-        cluster.records.unpin(store, launch_id)
-        raise
     if first.is_sync_optional and machines.get("max_nodes", first.max_nodes) == 1:
         machines |= {"sync_output": False, "is_sync_optional": False}  # its ranks have one disk
     specs = [spec.model_copy(update=machines) for spec in specs]
