@@ -222,8 +222,10 @@ def test_limits_are_checked_before_anything_is_read(root, monkeypatch):
         check(root)
 
 
-def test_launch_options_after_the_script_get_a_warning(root):
-    notes = check(root, arguments=["--share=data", "--detach", "--output", "x"])[1]
+def test_launch_options_after_the_script_get_a_warning():
+    warnings = []
+    preflight.check_options(["--share=data", "--detach", "--output", "x"], warnings.append)
+    notes = "\n".join(warnings)
     assert "--share follows the script" in notes
     assert "--detach follows the script" in notes
     assert "--output follows" not in notes

@@ -160,8 +160,6 @@ def check_contents(
     search_path = [str(PurePosixPath(script_file).parent), ".", "src"]
     if local:
         search_path += [path for editable in local.editables for path in editable.paths]
-    if not sweep:  # its command is checked before its lines are
-        preflight.check_options(request.arguments, report)
     preflight.check_arguments(request.arguments, shipped, report)
     preflight.check_variables(variables, env, shipped, report)
     preflight.check_size(found, report)

@@ -34,6 +34,7 @@ from frogzmq.fleet.remote.launcher.fetching import (
 )
 from frogzmq.fleet.remote.launcher.listing import launch_name, list_jobs
 from frogzmq.fleet.remote.launcher.machines import Machine
+from frogzmq.fleet.remote.launcher.preflight import check_options
 from frogzmq.fleet.remote.launcher.recording import Recorder
 from frogzmq.fleet.remote.launcher.records import AwaitedRecord, ProjectRecord, Records
 from frogzmq.fleet.remote.launcher.shipping import add_contents
@@ -61,7 +62,8 @@ class Start(Protocol):
 
 def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) -> int:
     """Check, ship and start a job or a sweep, and return the command's exit code."""
-    plan = None if options.sweep is None else SweepPlan(command, options)
+    check_options(command.arguments, display.say)
+    plan = None if options.sweep is None else SweepPlan(command, options, display)
     records = Records(state_dir(locate_runtime_dir()[0]))
     root = Path.cwd().resolve()
     with Store.of_peer() as store, ExitStack() as stack:
@@ -75,7 +77,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         awaited_id = ""
         if plan:
             answers = survey_for_queue(connect(), _machines(connect(), options))
-            if not plan.prepare(connect(), answers, display):
+            if not plan.prepare(connect(), answers):
                 return 0
             command = plan.command
         elif command.output is not None:  # the script may need the previous results to resume

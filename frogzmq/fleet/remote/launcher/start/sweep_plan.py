@@ -11,7 +11,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fabric.wire.launch import JobSpec, JobState, Results, SweepLine
 from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fleet.remote.launcher import listing, preflight, sweeps
+from frogzmq.fleet.remote.launcher import listing, sweeps
 from frogzmq.fleet.remote.launcher.cluster import Answers, Cluster
 from frogzmq.fleet.remote.launcher.contents import (
     CommandLine,
@@ -42,15 +42,15 @@ class SweepPlan:
         lines: Those that are launched.
     """
 
-    def __init__(self, command: CommandLine, options: LaunchOptions) -> None:
+    def __init__(self, command: CommandLine, options: LaunchOptions, display: Display) -> None:
         assert options.sweep is not None
+        self._display = display
         self._command = command
         self._rerun = options.rerun
         self._choice = options.choice
         self._file = options.sweep
         self._root = Path.cwd().resolve()
-        self._warnings: list[str] = []
-        self._text = read_sweep(Path(self._file), self._file, command.script, self._warnings.append)
+        self._text = read_sweep(Path(self._file), self._file, command.script, display.say)
         if os.path.abspath(self._file) == os.path.abspath(command.script):
             raise ConfigError(
                 f"--sweep {self._file}: This is the script. Name a file with one line of arguments for each "
@@ -97,21 +97,18 @@ class SweepPlan:
         arguments = dict.fromkeys(word for line in self.lines.values() for word in line.arguments)
         return self._command._replace(arguments=[word for word in arguments if word not in own], output=None)
 
-    def prepare(self, cluster: Cluster, answers: Answers, display: Display) -> bool:
+    def prepare(self, cluster: Cluster, answers: Answers) -> bool:
         """Select the lines, and fetch their earlier results. Return False if there is nothing to run."""
-        preflight.check_options(self._command.arguments, display.say)
         jobs = listing.list_jobs(answers, cluster.history.runs())
-        if self._rerun is not None and not self._select_reruns(self._rerun, jobs, cluster.history, display):
+        if self._rerun is not None and not self._select_reruns(self._rerun, jobs, cluster.history):
             return False
         earlier = self._latest_jobs(cluster.records, jobs)
         conflicts = {
-            number: job
-            for number, job in sorted(earlier.items())
-            if self._has_conflict(number, job, cluster, display)
+            number: job for number, job in sorted(earlier.items()) if self._has_conflict(number, job, cluster)
         }
-        Recorder(cluster, display.say).record(jobs)
+        Recorder(cluster, self._display.say).record(jobs)
         sweeps.refuse_other_runs(conflicts, self._local_outputs)
-        self._warn(display)
+        self._warn()
         return True
 
     def _latest_jobs(self, records: Records, jobs: list[Job]) -> dict[int, Job]:
@@ -127,7 +124,7 @@ class SweepPlan:
                     found[wanted.pop(local)] = job
         return found
 
-    def _has_conflict(self, number: int, job: Job, cluster: Cluster, display: Display) -> bool:
+    def _has_conflict(self, number: int, job: Job, cluster: Cluster) -> bool:
         """Fetch the results of the previous ``job`` in a line's directory. Return whether they conflict."""
         line, local = self.lines[number], self._local_outputs[number]
         is_rerun = job.info.sweep is not None and job.info.sweep.id == self.id
@@ -139,13 +136,13 @@ class SweepPlan:
         was_deleted = cluster.records.was_deleted(job.job_id, job.full_name)
         if job.has_ended and job.results is Results.UNFETCHED:
             is_wanted = (is_same or not is_rerun) and not was_deleted
-            _fetch_first(cluster, job, local, display, is_wanted=is_wanted)
+            _fetch_first(cluster, job, local, self._display, is_wanted=is_wanted)
         is_awaited = job.results is Results.UNFETCHED and not is_rerun and not was_deleted
         is_active = job.is_active and job.id not in self._replaced
         has_results = is_awaited or (self._root / local).is_file() or any((self._root / local).glob("*"))
         return is_active or (has_results and not is_same and self._choice is RunChoice.DEFAULT)
 
-    def _select_reruns(self, choice: str, jobs: list[Job], history: History, display: Display) -> bool:
+    def _select_reruns(self, choice: str, jobs: list[Job], history: History) -> bool:
         origin = os.fspath(self._root), os.path.abspath(self._file)
         launch = next((past for past in history.launches() if (past.root, past.sweep_file) == origin), None)
         sweep = next(
@@ -162,13 +159,13 @@ class SweepPlan:
         problem = "--rerun: Nothing was queued, because the lines may be running or may have finished."
         listing.require_same_protocol(problem, earlier if numbers else sweep.lines.values())
         if not numbers:
-            display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
+            self._display.say(f"No line matches --rerun {choice}, so nothing was queued. {sweep}")
         self.id, self._name, self._before = sweep.place.id, sweep.place.name, launch.lines
         self.lines = {number: self.lines[number] for number in numbers}
         if finished := [
             n for n, job in sweep.lines.items() if n in numbers and job.label == JobState.FINISHED
         ]:
-            self._warnings.append(
+            self._display.say(
                 f"These lines have already finished: {list_some(finished)}. Their new runs replace them in "
                 "the sweep's table, even if the script resumes and trains nothing."
             )
@@ -181,21 +178,21 @@ class SweepPlan:
         Stopper(cluster, reason="its line was queued again").send(jobs)
         cluster.history.withdraw(jobs)
 
-    def _warn(self, display: Display) -> None:
-        for warning in self._warnings:
-            display.say(warning)
+    def _warn(self) -> None:
         number, line = next(iter(self.lines.items()))
         patterns = [*self._command.arguments, *self._command.env, *self._text[number]]
         if not line.output:
-            display.say("The sweep has no --output, so a line that runs again starts without its results.")
+            self._display.say(
+                "The sweep has no --output, so a line that runs again starts without its results."
+            )
         elif self._is_output_common:
             local = sweeps.line_output(line.output, "N")
-            display.say(
+            self._display.say(
                 f"Each line has its own {line.output}, which is {local} here for line N. It does not get "
                 f"anything else that {line.output} holds."
             )
         elif not any(sweeps.NUMBER in word or line.output in word for word in patterns):
-            display.say(
+            self._display.say(
                 f"warning: No argument has {sweeps.NUMBER}, so the script cannot know that line {number} has "
                 f"to write to {line.output}. Pass the value of --output to the script too."
             )
