@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from frogzmq.base.text import list_some
 from frogzmq.fabric.client.snapshot import PeerSnapshot
 
 STRAGGLER_MARGIN = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
@@ -56,10 +57,6 @@ def describe_stragglers(rows: Sequence[Straggler]) -> str:
     if not stragglers:
         return ""
     named = [
-        f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %"
-        for row in stragglers[:MAX_NAMED_STRAGGLERS]
+        f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} % of the time" for row in stragglers
     ]
-    named[0] += " of the time"
-    if len(stragglers) > MAX_NAMED_STRAGGLERS:
-        named.append(f"and for {len(stragglers) - MAX_NAMED_STRAGGLERS} more ranks")
-    return f"The other ranks waited for {', '.join(named)}."
+    return f"The other ranks waited for {list_some(named, MAX_NAMED_STRAGGLERS)}."

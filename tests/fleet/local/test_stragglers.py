@@ -15,8 +15,8 @@ from frogzmq.fleet.local.stragglers import Straggler, describe_stragglers, local
         ([0.9], ""),
         ([0.04, 0.71], "The other ranks waited for rank 1 on b during 71 % of the time."),
         ([0.3, 0.35], ""),  # similar shares, so neither rank stands out
-        ([0.1, 0.7, 0.1, 0.65], "rank 1 on b during 70 % of the time, rank 3 on b during 65 %."),
-        ([0.0] * 7 + [0.5] * 6, "rank 10 on a during 50 %, and for 2 more ranks."),
+        ([0.1, 0.7, 0.1, 0.65], "rank 1 on b during 70 % of the time, rank 3 on b during 65 % of the time."),
+        ([0.0] * 7 + [0.5] * 6, "rank 10 on a during 50 % of the time and 2 more."),
     ],
     ids=str,
 )
