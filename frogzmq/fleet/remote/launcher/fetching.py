@@ -308,8 +308,19 @@ def fetch_previous_other_files(
     records.settle_other_files(root, seen - unsettled)
 
 
-def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, display: Display) -> None:
-    """Fetch the ``awaited`` results of the output directory ``name`` before a launch, or warn."""
+def fetch_previous_results(
+    records: Records, connect: Callable[[], Cluster], awaited: AwaitedRecord, name: str, display: Display
+) -> None:
+    """Fetch the ``awaited`` results of the output directory ``name`` before a launch, or say why not."""
+    later = f"To fetch them later, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
+    if records.was_deleted(awaited.id, awaited.job):
+        records.abandon(awaited.id)
+        display.say(
+            f"{name} was deleted, so this job starts without the results of job {awaited.job}. They remain "
+            f"on its workers. {later}"
+        )
+        return
+    cluster = connect()
     workers = [machine for machine in cluster.machines if machine.peer in awaited.workers]
     answers = Survey(cluster, workers).of_connected()
     job = next((job for job in list_jobs(answers) if job.job_id == awaited.id), None)
@@ -319,7 +330,6 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
         if isinstance(answer, Absence)
         and (machine.peer in awaited.expected or (answer.is_unreachable and not job))
     ]
-    later = f"To fetch them later, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
     if job is not None and not job.has_ended:
         problem = "it has not ended"
     elif job is not None and job.results is not Results.NONE:
@@ -330,22 +340,13 @@ def fetch_previous_results(cluster: Cluster, awaited: AwaitedRecord, name: str, 
     elif silent:
         problem = f"{join_names(machine.name for machine in silent)} cannot be reached"
     else:
-        cluster.records.settle(awaited.id)
+        records.settle(awaited.id)
         if job is not None:  # it has no results
             return
         problem, later = "no worker has them any more", "Another machine may have fetched them."
     display.say(
         f"warning: {name} lacks the results of the previous job {awaited.job}, because {problem}. This job "
         f"starts without them. {later}"
-    )
-
-
-def leave_deleted_results(records: Records, awaited: AwaitedRecord, name: str, display: Display) -> None:
-    """Stop awaiting the results of an output directory that the user has deleted, and say where they are."""
-    records.abandon(awaited.id)
-    display.say(
-        f"{name} was deleted, so this job starts without the results of job {awaited.job}. They remain on "
-        f"its workers. To fetch them, run `frogzmq logs -f {quote_job(awaited.job)} --output DIR`."
     )
 
 

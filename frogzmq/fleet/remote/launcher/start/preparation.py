@@ -29,7 +29,6 @@ from frogzmq.fleet.remote.launcher.display import Display
 from frogzmq.fleet.remote.launcher.fetching import (
     fetch_previous_other_files,
     fetch_previous_results,
-    leave_deleted_results,
     warn_about_unfetched,
 )
 from frogzmq.fleet.remote.launcher.listing import launch_name, list_jobs
@@ -83,10 +82,7 @@ def launch_jobs(command: CommandLine, options: LaunchOptions, display: Display) 
         elif command.output is not None:  # the script may need the previous results to resume
             output = output_path(root, command.output)
             if awaited := records.awaited(root / output):
-                if records.was_deleted(awaited.id, awaited.job):
-                    leave_deleted_results(records, awaited, output, display)
-                else:
-                    fetch_previous_results(connect(), awaited, output, display)
+                fetch_previous_results(records, connect, awaited, output, display)
                 awaited_id = awaited.id
 
         fetch_previous_other_files(records, connect, root, display)
