@@ -35,7 +35,6 @@ class Rule(NamedTuple):
     line: int
     text: bytes
     pattern: bytes  # without a leading "!" and a trailing "/", and in lowercase if case is ignored
-    file: Path
     start: int  # the length of the prefix of its directory
 
     def matches(self, path: bytes) -> bool:
@@ -68,7 +67,7 @@ class Rules(NamedTuple):
                 pattern = self.fold(text).removeprefix(b"!").removesuffix(b"/").replace(b"\\/", b"/")
                 literals = _WILDCARDS.split(b"/%b/" % pattern.removeprefix(b"/"))
                 fragments = [*chain.from_iterable(map(_fragments, literals))]
-                required.append((Rule(self.files, number, text, pattern, path, start), fragments))
+                required.append((Rule(self.files, number, text, pattern, start), fragments))
         counts = Counter(chain.from_iterable(fragments for _, fragments in required))
         added = defaultdict(list)
         for rule, fragments in required:
