@@ -66,6 +66,7 @@ DROPPED_KEYS = {
     "journal of training runs": {"changed", "has_trained"},
     "history of jobs": {"changed", "has_trained"},
     "record of a launch": {"recipe", "stale_recipe"},
+    "record of a launch's project": {"search_path", "sync_output"},
     "record of delivered results": {"recipe"},
 }
 
@@ -168,7 +169,7 @@ def test_an_unreadable_job_is_reported(stored, caplog):
 
 def test_a_launch_does_not_replace_the_unreadable_record_of_its_directory(tmp_path):
     records = Records(tmp_path)
-    project = ProjectRecord(root=str(tmp_path), search_path=[], shipped_apart=[])
+    project = ProjectRecord(root=str(tmp_path), shipped_apart=[])
     records.save_project("first", project)
     [path] = tmp_path.glob("launches/root-*.json")
     path.write_text('{"format": 2}')

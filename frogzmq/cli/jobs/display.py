@@ -23,7 +23,6 @@ from frogzmq.fleet.local.screen import RankScreen, Row, plain_text
 
 PROGRESS_INTERVAL_S = 0.1
 LOGGED_PROGRESS_INTERVAL_S = 5.0  # if stderr is not a terminal
-RECENT_OUTPUT_CHARS = 32 << 10
 
 
 class _Pipe(Log):
@@ -82,7 +81,6 @@ class JobDisplay:
         self._command = command
         self._name_width = 0
         self._logs: dict[str, _MachineLog] = {}
-        self._recent: dict[str, str] = {}
         self._tail: deque[Row] | None = None
         self._progress: dict[str, Row] = {}
         self._shown_at = 0.0
@@ -155,8 +153,6 @@ class JobDisplay:
         self.refresh()
 
     def _add_lines(self, machine: str, rows: list[Row]) -> None:
-        text = "".join(f"{row.text}\n" for row in rows)
-        self._recent[machine] = (self._recent.get(machine, "") + text)[-RECENT_OUTPUT_CHARS:]
         if self._tail is not None:
             self._tail.extend(rows)
             return
@@ -170,9 +166,6 @@ class JobDisplay:
     def _print_merged(self, now: float) -> None:
         if lines := self._merger.take(now):
             self._stdout.add([Row("", text) for text in lines])
-
-    def recent_output(self, machine: str) -> str:
-        return self._recent.get(machine, "")
 
     def end_output(self, machine: str) -> None:
         """Print a machine's unfinished line."""

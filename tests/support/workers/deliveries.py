@@ -10,10 +10,10 @@ from frogzmq.base.platform import files as platform_files
 from frogzmq.errors import PeerUnreachable
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.scanning import Scope, scan
-from frogzmq.fabric.wire.launch import Attempt, JobState, Results
+from frogzmq.fabric.wire.launch import Attempt, FilesReply, JobState, Results
 from frogzmq.fleet.remote.launcher import records
 from frogzmq.fleet.remote.launcher.job import Job
-from frogzmq.fleet.remote.launcher.results import Delivery, Offer
+from frogzmq.fleet.remote.launcher.results import Delivery
 from frogzmq.fleet.remote.project import OTHER_VERSIONS
 from frogzmq.fleet.remote.snapshots import add_snapshot
 
@@ -73,7 +73,7 @@ class Laptop:
         names = [path.relative_to(self.out).as_posix() for path in shipped]
         names = [name for name in names if OTHER_VERSIONS not in name]
         self.records.save_launch(str(number) * 32, self.root, self.out.name, names)
-        project = records.ProjectRecord(root=str(self.root), search_path=[], shipped_apart=list(shares))
+        project = records.ProjectRecord(root=str(self.root), shipped_apart=list(shares))
         project.ignored = list(ignored)
         self.records.save_project(str(number) * 32, project)
         return number
@@ -95,9 +95,9 @@ class Laptop:
         if attempt:
             fields["attempt"] = Attempt(job=fields["id"], number=attempt, keeper=A.peer)
             fields["id"] = fields["attempt"].id
-        statuses, offers = {}, []
+        statuses, offers = {}, {}
         for machine, files in (finished | (stopped or {})).items():
-            offers.append(Offer(machine, self.snapshot(files), unfinished=unfinished or ()))
+            offers[machine] = FilesReply(**self.snapshot(files)._asdict(), unfinished=list(unfinished or ()))
             state = JobState.FINISHED if machine in finished else JobState.STOPPED
             state = state if unfinished is None else JobState.RUNNING
             statuses[machine] = status(state, results=Results.UNFETCHED, **fields)

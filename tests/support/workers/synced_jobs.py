@@ -21,9 +21,8 @@ from frogzmq.fabric.wire.launch import JobSpec, JobState, Results
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.machines import Absence, Cause
 from frogzmq.fleet.remote.launcher.records import Records
-from frogzmq.fleet.remote.launcher.results import Delivery, Offer
+from frogzmq.fleet.remote.launcher.results import Delivery
 from frogzmq.fleet.remote.project import OTHER_VERSIONS
-from frogzmq.fleet.remote.snapshots import Snapshot
 from frogzmq.fleet.remote.worker.outputs import Outputs
 from frogzmq.fleet.remote.worker.synced import SyncedOutput
 from frogzmq.integrations.programs.output_sync import exchange
@@ -155,7 +154,7 @@ class FixedJob(ExitStack):
 
     def fetch(self, state=JobState.FAILED, *, offline=(), rebooted=(), **fields) -> bool:
         """Deliver the results of the machines that are not ``offline``."""
-        statuses, offers = {}, []
+        statuses, offers = {}, {}
         for machine, host in zip((A, B, C), self.hosts.values(), strict=True):
             if machine in offline:
                 continue
@@ -165,7 +164,7 @@ class FixedJob(ExitStack):
                 outputs = Outputs(host.directory, self._spec, host.store)
                 reply = outputs.export(lambda *_: None, other_files=False, is_live=False)
                 point = self.synced(host).export(is_interrupted=machine in rebooted)
-                offers.append(Offer(machine, Snapshot(reply.content, reply.attributes), point))
+                offers[machine] = reply.model_copy(update={"synchronized": point})
 
         def fetch(digest, sources, use):
             if not self.laptop.store.check(digest):
