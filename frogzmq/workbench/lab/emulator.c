@@ -16,8 +16,8 @@
  * Usage: emulator CONTROL SEED NETWORK NAMESPACE...
  *
  * Host i has the address 10.77.NETWORK.(i+1) and the device "frogNETWORK" in the i-th namespace. A namespace of "-"
- * marks a host that is not on this network. CONTROL is the path of a Unix stream socket. It accepts one command per
- * line and replies with one line, "ok ..." or "error ...":
+ * marks a host that is not on this network. CONTROL is the path of a Unix stream socket. Each connection carries one
+ * command, as a line that is sent in one piece, and one line in reply, "ok ..." or "error ...":
  *
  *   host I up BITS_PER_S down BITS_PER_S upq BYTES downq BYTES
  *   shared S up BITS_PER_S down BITS_PER_S upq BYTES downq BYTES
@@ -34,7 +34,6 @@
 #include <linux/if_tun.h>
 #include <sched.h>
 #include <signal.h>
-#include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -51,8 +50,8 @@
 
 #define MAX_HOSTS 32
 #define MAX_BYTES (512 << 20)
-#define MAX_CLIENTS 8
 #define MAX_COMMAND_BYTES 512
+#define MAX_EVENTS (2 * MAX_HOSTS)
 #define MAX_READS_PER_WAKEUP 64
 /* The longest time between the first and last segment of a unit. A unit is delivered when its last segment is due,
  * so earlier segments are late by at most this much, and by as much again for each shared link that they pass. */
@@ -284,37 +283,14 @@ static int64_t advance(void) {
 }
 
 /* ------------------------------------------------------------------ control */
-typedef struct {
-    int fd, used;
-    char line[MAX_COMMAND_BYTES];
-} client;
-static client clients[MAX_CLIENTS];
-
-static void reply(int fd, const char *format, ...) {
-    char text[1024];
-    va_list list;
-    va_start(list, format);
-    int size = vsnprintf(text, sizeof text, format, list);
-    va_end(list);
-    if (write(fd, text, size) < 0) { /* The client has disconnected. */
-    }
-}
-
 static void print_counters(FILE *out, const char *name, const counters *c) {
     fprintf(out, "\"%s\":{\"packets\":%llu,\"bytes\":%llu,\"dropped\":%llu,\"lost\":%llu}", name,
             (unsigned long long)c->packets, (unsigned long long)c->bytes, (unsigned long long)c->dropped,
             (unsigned long long)c->lost);
 }
 
-static void stats(int fd) {
-    char *text = NULL;
-    size_t size = 0;
-    FILE *out = open_memstream(&text, &size);
-    if (!out) {
-        reply(fd, "error no memory\n");
-        return;
-    }
-    fprintf(out, "ok {\"overflow\":%llu,\"in_flight\":%d,\"hosts\":[", (unsigned long long)overflow, live_units);
+static void stats(FILE *out) {
+    fprintf(out, "ok {\"overflow\":%llu,\"hosts\":[", (unsigned long long)overflow);
     for (int i = 0; i < num_hosts; i++) {
         fprintf(out, "%s{", i ? "," : "");
         print_counters(out, "up", &up[i].count);
@@ -343,13 +319,6 @@ static void stats(int fd) {
         fputc('}', out);
     }
     fputs("]}\n", out);
-    fclose(out);
-    for (size_t at = 0; at < size;) {
-        ssize_t written = write(fd, text + at, size - at);
-        if (written <= 0) break;
-        at += written;
-    }
-    free(text);
 }
 
 static void reset(void) {
@@ -371,14 +340,14 @@ static void set_rate(access_link *s, double rate) {
     s->rate = rate;
 }
 
-static void run_command(int fd, const char *line) {
+static void run_command(FILE *out, const char *line) {
     int i, j;
     double up_rate, down_rate;
     long long a, b, c;
     int is_shared = sscanf(line, "shared %d up %lf down %lf upq %lld downq %lld", &i, &up_rate, &down_rate, &a, &b) == 5;
     if (is_shared || sscanf(line, "host %d up %lf down %lf upq %lld downq %lld", &i, &up_rate, &down_rate, &a, &b) == 5) {
         if (i < 0 || i >= num_hosts || !(up_rate >= 1) || !(down_rate >= 1) || a < 1 || b < 1) {
-            reply(fd, "error no such link, or a rate or queue below 1\n");
+            fputs("error no such link, or a rate or queue below 1\n", out);
             return;
         }
         access_link *uplink = is_shared ? &shared_up[i] : &up[i];
@@ -389,54 +358,42 @@ static void run_command(int fd, const char *line) {
         downlink->queue_limit = b;
     } else if (sscanf(line, "behind %d %d", &i, &j) == 2) {
         if (i < 0 || i >= num_hosts || j < NO_LINK || j >= num_hosts) {
-            reply(fd, "error no such host or shared link\n");
+            fputs("error no such host or shared link\n", out);
             return;
         }
         behind[i] = j;
     } else if (sscanf(line, "path %d %d delay %lld jitter %lld loss %lld", &i, &j, &a, &b, &c) == 5) {
         if (i < 0 || i >= num_hosts || j < 0 || j >= num_hosts || i == j || a < 0 || b < 0 || c < 0 || c > 1000000000) {
-            reply(fd, "error no such path, or a number out of range\n");
+            fputs("error no such path, or a number out of range\n", out);
             return;
         }
         paths[i][j].delay = a;
         paths[i][j].jitter = b;
         paths[i][j].loss = (uint32_t)c;
     } else if (!strcmp(line, "stats")) {
-        stats(fd);
+        stats(out);
         return;
     } else if (!strcmp(line, "reset")) {
         reset();
     } else if (!strcmp(line, "quit")) {
         stop = 1;
     } else {
-        reply(fd, "error unknown command\n");
+        fputs("error unknown command\n", out);
         return;
     }
-    reply(fd, "ok\n");
+    fputs("ok\n", out);
 }
 
-static void read_client(client *c) {
-    ssize_t nread = read(c->fd, c->line + c->used, sizeof c->line - 1 - c->used);
-    if (nread <= 0) {
-        if (nread < 0 && errno == EAGAIN) return;
-        close(c->fd);
-        c->fd = -1;
-        return;
+/* Answer the command that has arrived on a connection, and close it. */
+static void serve_client(int fd) {
+    char line[MAX_COMMAND_BYTES] = "";
+    FILE *out = fdopen(fd, "w");
+    if (!out) fail("fdopen");
+    if (read(fd, line, sizeof line - 1) > 0) {
+        line[strcspn(line, "\n")] = 0;
+        run_command(out, line);
     }
-    c->used += nread;
-    for (;;) {
-        char *end = memchr(c->line, '\n', c->used);
-        if (!end) break;
-        *end = 0;
-        run_command(c->fd, c->line);
-        int rest = c->used - (int)(end + 1 - c->line);
-        memmove(c->line, end + 1, rest);
-        c->used = rest;
-    }
-    if (c->used == sizeof c->line - 1) { /* No valid command is this long. */
-        close(c->fd);
-        c->fd = -1;
-    }
+    fclose(out);
 }
 
 static void watch(int fd, uint32_t tag) {
@@ -466,7 +423,7 @@ static void on_signal(int number) {
     stop = 1;
 }
 
-/* epoll tags. A tag below TIMER is a host index, and CLIENT + n is client slot n. */
+/* epoll tags. A tag below TIMER is a host index, and CLIENT + n is the connection with descriptor n. */
 enum { TIMER = 1000, LISTEN, CLIENT };
 
 int main(int argc, char **argv) {
@@ -487,7 +444,6 @@ int main(int argc, char **argv) {
         shared_up[i] = shared_down[i] = up[i];
         behind[i] = NO_LINK;
     }
-    for (int i = 0; i < MAX_CLIENTS; i++) clients[i].fd = -1;
 
     struct sigaction act = {.sa_handler = on_signal};
     sigaction(SIGTERM, &act, NULL);
@@ -529,8 +485,8 @@ int main(int argc, char **argv) {
             timerfd_settime(timer_fd, TFD_TIMER_ABSTIME, &when, NULL);
             armed = next;
         }
-        struct epoll_event events[MAX_HOSTS + 2 + MAX_CLIENTS];
-        int count = epoll_wait(epoll_fd, events, MAX_HOSTS + 2 + MAX_CLIENTS, -1);
+        struct epoll_event events[MAX_EVENTS];
+        int count = epoll_wait(epoll_fd, events, MAX_EVENTS, -1);
         for (int n = 0; n < count; n++) {
             uint32_t tag = events[n].data.u32;
             if (tag < TIMER) {
@@ -540,16 +496,9 @@ int main(int argc, char **argv) {
                 if (read(timer_fd, &ticks, sizeof ticks) > 0) armed = NEVER;
             } else if (tag == LISTEN) {
                 int fd = accept4(listener, NULL, NULL, SOCK_CLOEXEC);
-                int slot = 0;
-                while (slot < MAX_CLIENTS && clients[slot].fd >= 0) slot++;
-                if (fd >= 0 && slot == MAX_CLIENTS) close(fd);
-                else if (fd >= 0) {
-                    clients[slot].fd = fd;
-                    clients[slot].used = 0;
-                    watch(fd, CLIENT + slot);
-                }
-            } else if (clients[tag - CLIENT].fd >= 0) {
-                read_client(&clients[tag - CLIENT]);
+                if (fd >= 0) watch(fd, CLIENT + fd);
+            } else {
+                serve_client(tag - CLIENT);
             }
         }
     }

@@ -132,15 +132,10 @@ class Emulator:
                 connection.settimeout(REPLY_TIMEOUT_S)
                 connection.connect(os.fspath(self.control_path))
                 connection.sendall(command.encode() + b"\n")
-                buffer = b""
-                while not buffer.endswith(b"\n"):
-                    received = connection.recv(1 << 16)
-                    if not received:
-                        break
-                    buffer += received
+                with connection.makefile(encoding="ascii") as replies:
+                    reply = replies.readline().strip()
         except OSError as error:
             raise LabError(f"The link emulator at {self.control_path} is not responding: {error}.") from None
-        reply = buffer.decode().strip()
         if not reply.startswith("ok"):
             raise LabError(f"The link emulator rejected the command {command!r}: {reply or 'no reply'}.")
         return reply.removeprefix("ok").strip()
