@@ -283,39 +283,45 @@ static int64_t advance(void) {
 }
 
 /* ------------------------------------------------------------------ control */
-static void print_counters(FILE *out, const char *name, const counters *c) {
-    fprintf(out, "\"%s\":{\"packets\":%llu,\"bytes\":%llu,\"dropped\":%llu,\"lost\":%llu}", name,
+static void print_counters(FILE *out, const counters *c) {
+    fprintf(out, "{\"packets\":%llu,\"bytes\":%llu,\"dropped\":%llu,\"lost\":%llu}",
             (unsigned long long)c->packets, (unsigned long long)c->bytes, (unsigned long long)c->dropped,
             (unsigned long long)c->lost);
 }
 
-static void stats(FILE *out) {
-    fprintf(out, "ok {\"overflow\":%llu,\"hosts\":[", (unsigned long long)overflow);
+static void print_links(FILE *out, const char *name, const access_link *links) {
+    fprintf(out, "\"%s\":[", name);
     for (int i = 0; i < num_hosts; i++) {
-        fprintf(out, "%s{", i ? "," : "");
-        print_counters(out, "up", &up[i].count);
-        fputc(',', out);
-        print_counters(out, "down", &down[i].count);
-        fputs(",\"paths\":{", out);
-        for (int j = 0, first = 1; j < num_hosts; j++) {
-            char name[16];
-            if (j == i) continue;
-            snprintf(name, sizeof name, "%d", j);
-            if (!first) fputc(',', out);
-            first = 0;
-            print_counters(out, name, &paths[i][j].count);
-        }
-        fputs("}}", out);
+        if (i) fputc(',', out);
+        print_counters(out, &links[i].count);
     }
-    fputs("],\"shared\":[", out);
+    fputs("],", out);
+}
+
+/* Print the fields of LinkStats in emulator.py. */
+static void stats(FILE *out) {
+    fprintf(out, "ok {\"overflow\":%llu,", (unsigned long long)overflow);
+    print_links(out, "up", up);
+    print_links(out, "down", down);
+    fputs("\"paths\":[", out);
+    for (int i = 0; i < num_hosts; i++) {
+        fputs(i ? ",{" : "{", out);
+        for (int j = 0, printed = 0; j < num_hosts; j++) {
+            if (j == i) continue;
+            fprintf(out, "%s\"%d\":", printed++ ? "," : "", j);
+            print_counters(out, &paths[i][j].count);
+        }
+        fputc('}', out);
+    }
+    fputs("],\"uplinks\":[", out);
     int num_shared = 0;
     for (int i = 0; i < num_hosts; i++)
         if (behind[i] >= num_shared) num_shared = behind[i] + 1;
     for (int i = 0; i < num_shared; i++) {
-        fprintf(out, "%s{", i ? "," : "");
-        print_counters(out, "up", &shared_up[i].count);
-        fputc(',', out);
-        print_counters(out, "down", &shared_down[i].count);
+        fprintf(out, "%s{\"up\":", i ? "," : "");
+        print_counters(out, &shared_up[i].count);
+        fputs(",\"down\":", out);
+        print_counters(out, &shared_down[i].count);
         fputc('}', out);
     }
     fputs("]}\n", out);

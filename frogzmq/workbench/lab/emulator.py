@@ -6,7 +6,6 @@ The program is compiled once per version of its source and kept in the user's ca
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import shutil
 import socket
@@ -15,7 +14,9 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
+
+import msgspec
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.config import xdg_dir
@@ -170,18 +171,7 @@ class Emulator:
 
     def stats(self) -> LinkStats:
         """Read the traffic counters."""
-        reply: dict[str, Any] = json.loads(self.send_command("stats"))
-        hosts = reply["hosts"]
-        return LinkStats(
-            [LinkCounters(**host["up"]) for host in hosts],
-            [LinkCounters(**host["down"]) for host in hosts],
-            [
-                {int(target): LinkCounters(**counters) for target, counters in host["paths"].items()}
-                for host in hosts
-            ],
-            reply["overflow"],
-            [{direction: LinkCounters(**link[direction]) for direction in link} for link in reply["shared"]],
-        )
+        return msgspec.json.decode(self.send_command("stats"), type=LinkStats)
 
     def reset(self) -> None:
         """Reset all traffic counters to zero."""
