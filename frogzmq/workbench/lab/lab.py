@@ -15,14 +15,15 @@ import signal
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import FrameType
 from typing import cast
 
+from pydantic import BaseModel
+
 from frogzmq.base.files import read_json, write_atomic
 from frogzmq.base.platform import IS_LINUX, signals
-from frogzmq.base.platform.processes import command_line_of, terminate
+from frogzmq.base.platform.processes import terminate
 from frogzmq.base.types import Closable
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import as_settings
@@ -41,18 +42,11 @@ _DEFAULT_CONGESTION_FILE = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 _NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 
 
-@dataclass
-class LabManifest:
+class LabManifest(BaseModel):
     """The resources that belong to a lab. The field names are the keys of its ``note.json``."""
 
     name: str
-    layout: str
-    """The layout's one-line description."""
-    namespaces: list[str] = field(default_factory=list)
-    emulator: int = 0
-    """The pid of the primary network's emulator, or 0 if it has not been recorded yet."""
-    networks: dict[str, int] = field(default_factory=dict)
-    """The emulator pid of each additional network, by network name."""
+    namespaces: list[str] = []
 
     @property
     def directory(self) -> Path:
@@ -61,12 +55,6 @@ class LabManifest:
     @property
     def control_path(self) -> Path:
         return self.directory / "control"
-
-    @property
-    def emulators(self) -> list[tuple[Path, int]]:
-        """The control socket and pid of every emulator. The pid is 0 if it is unknown."""
-        others = [(self.control_path_for(name), pid) for name, pid in self.networks.items()]
-        return [(self.control_path, self.emulator), *others]
 
     def control_path_for(self, network: str) -> Path:
         return self.directory / f"control-{network}"
@@ -85,19 +73,21 @@ class LabManifest:
                 f"The layout has {num_hosts} machines, but lab {self.name} has {len(self.namespaces)}. "
                 "The number of machines cannot change while a lab is running."
             )
-        if [network.name for network in layout.networks] != list(self.networks):
-            names = ", ".join(self.networks) or "no additional networks"
+        networks = [network.name for network in self.current_layout.networks]
+        if [network.name for network in layout.networks] != networks:
+            names = ", ".join(networks) or "no additional networks"
             raise ConfigError(
                 f"The layout must have the same networks as lab {self.name}, which has {names}."
             )
         Emulator(self.control_path).apply(layout)
-        for name in self.networks:
+        for name in networks:
             Emulator(self.control_path_for(name)).apply(layout.network_layout(name))
-        write_atomic(self.directory / "layout.json", json.dumps(layout.to_file_data()), "layout")
+        self.write(layout)
 
-    def write(self) -> None:
+    def write(self, layout: Layout) -> None:
         self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_atomic(self.directory / "note.json", json.dumps(asdict(self)), "lab manifest")
+        write_atomic(self.directory / "layout.json", json.dumps(layout.to_file_data()), "layout")
+        write_atomic(self.directory / "note.json", self.model_dump_json(), "lab manifest")
 
 
 def unavailable_reason() -> str:
@@ -117,10 +107,8 @@ def list_labs() -> list[LabManifest]:
     """Return the manifests of all labs that are running or were left behind."""
     manifests = []
     for path in sorted(STATE_DIR.glob("*/note.json")):
-        try:
-            manifests.append(LabManifest(**json.loads(path.read_text())))
-        except (OSError, ValueError, TypeError):
-            continue  # The command was killed while writing the manifest, before it had created anything.
+        with suppress(OSError, ValueError):  # The lab has just been taken down, or this is not a manifest.
+            manifests.append(LabManifest.model_validate_json(path.read_bytes()))
     return manifests
 
 
@@ -152,9 +140,9 @@ class Lab(Closable):
         self.seed = seed
         self._hosts_files = hosts_files
         self.congestion = congestion or layout.congestion
-        self.manifest = LabManifest(name, layout.about)
+        self.manifest = LabManifest(name=name)
         self.emulator = Emulator(self.manifest.control_path)
-        self._processes: list[subprocess.Popen[bytes]] = []
+        self.emulator_processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Lab:
         reason = unavailable_reason()
@@ -175,45 +163,38 @@ class Lab(Closable):
     def close(self) -> None:
         """Remove everything that belongs to the lab."""
         take_down(self.manifest)
-        for process in self._processes:
-            process.wait(TERMINATE_GRACE_S)
+        terminate(self.emulator_processes, TERMINATE_GRACE_S)
 
     def _build(self) -> None:
         prefix = f"fl{secrets.token_hex(3)}"
         self.manifest.namespaces = [f"{prefix}-{host.name}" for host in self.layout.hosts]
-        self.manifest.networks = {network.name: 0 for network in self.layout.networks}
-        self.manifest.write()
+        self.manifest.write(self.layout)
         allow_congestion_control(self.congestion)
         for namespace in self.manifest.namespaces:
             namespaces.create(namespace)
             setting = f"net.ipv4.tcp_congestion_control={self.congestion}"
             namespaces.run_command(*namespaces.command_in(namespace, ["sysctl", "-q", "-w", setting]))
-        self.manifest.emulator = self._start_network(
-            0, self.manifest.control_path, MTU, self.manifest.namespaces
-        )
+        self._start_network(0, self.manifest.control_path, MTU, self.manifest.namespaces)
         for index, network in enumerate(self.layout.networks, 1):
             membership = zip(self.manifest.namespaces, self.layout.hosts_on(network.name), strict=True)
             members = [namespace if attached else "-" for namespace, attached in membership]
-            control_path = self.manifest.control_path_for(network.name)
-            self.manifest.networks[network.name] = self._start_network(
-                index, control_path, network.mtu, members
-            )
-        self.manifest.write()
+            self._start_network(index, self.manifest.control_path_for(network.name), network.mtu, members)
         if self._hosts_files:
             self._write_hosts_files()
         self.manifest.apply_layout(self.layout)
 
-    def _start_network(self, network_index: int, control_path: Path, mtu: int, members: Sequence[str]) -> int:
-        """Start a network's emulator and configure the devices. Return the emulator's pid."""
+    def _start_network(
+        self, network_index: int, control_path: Path, mtu: int, members: Sequence[str]
+    ) -> None:
+        """Start a network's emulator and configure the devices."""
         log = self.manifest.directory / f"{control_path.name.replace('control', 'emulator')}.log"
         process = Emulator(control_path).start(members, self.seed, log, network_index)
-        self._processes.append(process)
+        self.emulator_processes.append(process)
         device = f"frog{network_index}"
         for host, namespace in enumerate(members):
             if namespace != "-":
                 namespaces.ip(namespace, f"link set {device} mtu {mtu} txqueuelen 10000")
                 namespaces.bring_up(namespace, device, f"10.77.{network_index}.{host + 1}/24")
-        return process.pid
 
     def _write_hosts_files(self) -> None:
         """Write each machine's /etc/hosts, with names such as ``seattle-1`` and ``seattle-1.vpn``."""
@@ -228,16 +209,16 @@ class Lab(Closable):
 
     def address(self, host_index: int, network: str | None = None) -> str:
         """Return a machine's IP address on ``network``, or on the primary network by default."""
-        network_index = list(self.manifest.networks).index(network) + 1 if network else 0
+        network_index = [None, *(other.name for other in self.layout.networks)].index(network)
         return f"10.77.{network_index}.{host_index + 1}"
 
     def hostnames(self, host_index: int) -> dict[str, str]:
         """Return a machine's name on each of its networks, keyed by its address there."""
         name = self.layout.hosts[host_index].name
         return {self.address(host_index): name} | {
-            self.address(host_index, network): f"{name}.{network}"
-            for network in self.manifest.networks
-            if self.layout.hosts_on(network)[host_index]
+            self.address(host_index, network.name): f"{name}.{network.name}"
+            for network in self.layout.networks
+            if self.layout.hosts_on(network.name)[host_index]
         }
 
     def pids(self, host_index: int) -> list[int]:
@@ -314,12 +295,9 @@ def take_down(manifest: LabManifest) -> None:
     """Terminate all processes in a lab and remove it. Resources that are already gone are skipped."""
     for namespace in manifest.namespaces:
         namespaces.terminate_processes(namespace)
-    for control_path, pid in manifest.emulators:
-        if os.fspath(control_path) in command_line_of(pid):  # The pid may have been reused.
-            terminate([pid], TERMINATE_GRACE_S)
-        elif control_path.exists():  # The command was killed before it recorded the pid.
-            with suppress(LabError):
-                Emulator(control_path).quit()
+    for control_path in manifest.directory.glob("control*"):
+        with suppress(LabError):
+            Emulator(control_path).quit()
     for namespace in manifest.namespaces:
         namespaces.delete(namespace)
         shutil.rmtree(NETNS_ETC_DIR / namespace, ignore_errors=True)

@@ -168,16 +168,14 @@ def set_(
 def stats(lab: Annotated[str, typer.Argument(help="Name of a running lab.")]) -> None:
     """Print the traffic counters of a running lab's links as JSON."""
     manifest = _find_lab(lab)
+    layout = manifest.current_layout
     counters = asdict(Emulator(manifest.control_path).stats())
     if uplinks := counters.pop("uplinks"):
-        names = [uplink.name for uplink in manifest.current_layout.uplinks]
-        counters["uplinks"] = dict(zip(names, uplinks, strict=True))
-    if manifest.networks:
-        counters["networks"] = {
-            name: asdict(Emulator(manifest.control_path_for(name)).stats()) for name in manifest.networks
-        }
-        for network in counters["networks"].values():
-            del network["uplinks"]  # Only the primary network has them.
+        counters["uplinks"] = dict(zip((uplink.name for uplink in layout.uplinks), uplinks, strict=True))
+    for network in layout.networks:
+        network_counters = asdict(Emulator(manifest.control_path_for(network.name)).stats())
+        del network_counters["uplinks"]  # Only the primary network has them.
+        counters.setdefault("networks", {})[network.name] = network_counters
     print(json.dumps(counters, indent=1))
 
 

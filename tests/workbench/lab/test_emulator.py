@@ -16,6 +16,7 @@ from click.testing import Result
 from support.running.waiting import DEADLINE_S, wait_until
 from typer.testing import CliRunner
 
+from frogzmq.base.platform.processes import all_pids, command_line_of, is_alive
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab, list_labs, take_down, unavailable_reason
@@ -339,7 +340,7 @@ def test_machines_have_host_names_and_an_independent_second_network() -> None:
         assert len(hosts.rtts(5)) == 5
         stats = json.loads(command("stats", NAME).output)
         assert stats["networks"]["vpn"]["paths"][0]["1"]["lost"] > 0
-        pids = [pid for _, pid in lab.manifest.emulators]
+        pids = [process.pid for process in lab.emulator_processes]
         with pytest.raises(ConfigError, match=f"same networks as lab {NAME}, which has vpn"):
             lab.manifest.apply_layout(layout())
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
@@ -393,7 +394,7 @@ def test_duplicate_lab_name_is_rejected_and_close_removes_everything(lab: Lab) -
     with pytest.raises(ConfigError, match=f"A lab named '{NAME}' is already running"), Lab(lab.layout, NAME):
         pass
     namespaces = lab.manifest.namespaces
-    pid = lab.manifest.emulator
+    pid = lab.emulator_processes[0].pid
     echo = Probes(lab).start(0, "echo", "-")
     lab.close()
     echo.communicate(timeout=DEADLINE_S)
@@ -419,7 +420,9 @@ def test_lab_left_by_a_killed_command_can_be_taken_down() -> None:
     process.communicate()
     (manifest,) = [manifest for manifest in list_labs() if manifest.name == name]
     assert all((Path("/run/netns") / namespace).exists() for namespace in manifest.namespaces)
+    (emulator,) = [pid for pid in all_pids() if str(manifest.control_path) in command_line_of(pid)]
     take_down(manifest)
+    wait_until(lambda: not is_alive(emulator), "the emulator to exit")
     assert not any((Path("/run/netns") / namespace).exists() for namespace in manifest.namespaces)
     assert name not in [manifest.name for manifest in list_labs()]
 

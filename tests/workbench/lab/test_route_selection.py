@@ -59,7 +59,8 @@ def test_traffic_uses_the_fast_network_and_fails_over_to_the_slow_one(tmp_path) 
 
     def bytes_sent() -> tuple[int, int]:
         """Return the bytes that the first machine has sent over the LAN and over the VPN."""
-        lan, vpn = (Emulator(path).stats().up[0].bytes for path, _ in lab.manifest.emulators)
+        paths = lab.manifest.control_path, lab.manifest.control_path_for("vpn")
+        lan, vpn = (Emulator(path).stats().up[0].bytes for path in paths)
         return lan, vpn
 
     with Lab(layout, f"routes-{os.getpid()}") as lab:

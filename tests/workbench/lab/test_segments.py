@@ -166,7 +166,7 @@ def test_emulator_keeps_up_with_four_saturated_machines() -> None:
         ]
         sent = [json.loads(sender.communicate(timeout=100)[0]) for sender in senders]
         received = [json.loads(sink.communicate(timeout=100)[0]) for sink in sinks]
-        cpu_s = sum(psutil.Process(lab.manifest.emulator).cpu_times()[:2])
+        cpu_s = sum(psutil.Process(lab.emulator_processes[0].pid).cpu_times()[:2])
         assert [received[(i + 1) % 4][:2] for i in range(4)] == [report[:2] for report in sent]
         assert lab.emulator.stats().overflow == 0
         assert cpu_s < 0.75 * size * 8 / 200e6  # Less than 75 % of the minimum transfer time.
