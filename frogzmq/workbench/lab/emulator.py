@@ -20,7 +20,7 @@ import msgspec
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.fabric.config import xdg_dir
-from frogzmq.workbench.lab.layout import Host, Layout, PathConditions, SharedUplink, queue_bytes
+from frogzmq.workbench.lab.layout import Layout, Link, PathConditions, queue_bytes
 
 SOURCE = Path(__file__).with_name("emulator.c")
 HEADER = Path(__file__).with_name("segments.h")
@@ -141,7 +141,7 @@ class Emulator:
             raise LabError(f"The link emulator rejected the command {command!r}: {reply or 'no reply'}.")
         return reply.removeprefix("ok").strip()
 
-    def set_link(self, kind: Literal["host", "shared"], index: int, link: Host | SharedUplink) -> None:
+    def set_link(self, kind: Literal["host", "shared"], index: int, link: Link) -> None:
         """Set the bandwidth and queue size of both directions of a machine's link or a shared uplink."""
         up_queue_bytes = queue_bytes(link, link.up)
         down_queue_bytes = queue_bytes(link, link.down)

@@ -59,13 +59,11 @@ class _LayoutModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Host(_LayoutModel):
-    """One machine and its link to the network."""
+class Link(_LayoutModel):
+    """The settings that a machine, a shared uplink and an additional network have in common."""
 
     name: Name
-    """The machine's name, as used in ``paths``, ``networks`` and commands."""
-    site: Name | None = None
-    """A name for a group of machines, so that one path can apply to all of them. Defaults to no group."""
+    """Its name in ``paths``, ``hosts`` and commands. Machines, uplinks and networks need different names."""
     up: Rate
     """Upload bandwidth."""
     down: Rate
@@ -75,19 +73,18 @@ class Host(_LayoutModel):
     Packets that do not fit are dropped."""
 
 
-class SharedUplink(_LayoutModel):
+class Host(Link):
+    """One machine and its link to the network."""
+
+    site: Name | None = None
+    """A name for a group of machines, so that one path can apply to all of them. Defaults to no group."""
+
+
+class SharedUplink(Link):
     """A link that some machines share to reach all others, such as a building's internet connection."""
 
-    name: Name
-    """The uplink's name. It must differ from the names of all machines, networks and other uplinks."""
     hosts: Annotated[list[Name], Field(min_length=1)]
     """The names of the machines behind it. A machine can be behind only one uplink."""
-    up: Rate
-    """Upload bandwidth of all these machines together."""
-    down: Rate
-    """Download bandwidth of all these machines together."""
-    queue: Queue = 0.1
-    """The queue size for each direction of the link, in bytes or as the time to drain it."""
 
 
 class PathRule(_LayoutModel):
@@ -135,19 +132,11 @@ class PathConditions:
     loss: float = 0.0
 
 
-class Network(_LayoutModel):
-    """An additional network that connects some or all machines, such as a VPN next to their LAN."""
+class Network(Link):
+    """An additional network, such as a VPN next to a LAN. Each of its machines has a link of this kind."""
 
-    name: Name
-    """The network's name. It must differ from the names of all machines and other networks."""
     hosts: list[Name] | None = None
     """The names of the machines on this network. Defaults to all machines."""
-    up: Rate
-    """Each machine's upload bandwidth on this network."""
-    down: Rate
-    """Each machine's download bandwidth on this network."""
-    queue: Queue = 0.1
-    """The queue size for each direction of each machine's link, in bytes or as the time to drain it."""
     delay: Seconds = 1e-3
     """One-way delay between any two machines."""
     jitter: Seconds = 0.0
@@ -156,6 +145,18 @@ class Network(_LayoutModel):
     """The fraction of packets lost at random."""
     mtu: Annotated[int, Field(ge=576, le=MTU)] = MTU
     """The maximum packet size in bytes."""
+
+
+def _check_unique(names: list[str], message: str) -> None:
+    for name in names:
+        if names.count(name) > 1:
+            raise ValueError(message.format(name))
+
+
+def _check_known(subject: str, names: Collection[str], kind: str, known: set[str]) -> None:
+    if unknown := set(names) - known:
+        listed = ", ".join(sorted(known)) or "none"
+        raise ValueError(f"{subject} refers to the unknown {kind} {min(unknown)!r}. Known names: {listed}.")
 
 
 class Layout(_LayoutModel):
@@ -186,76 +187,36 @@ class Layout(_LayoutModel):
     """The TCP congestion control algorithm on all machines."""
 
     @model_validator(mode="after")
-    def _check_host_names(self) -> Layout:
-        names = [host.name for host in self.hosts]
-        duplicates = {name for name in names if names.count(name) > 1}
-        if duplicates:
-            raise ValueError(f"More than one machine is named {min(duplicates)!r}.")
-        known = {*names, *(host.site for host in self.hosts if host.site)}
+    def _check_names(self) -> Layout:
+        names = [link.name for link in (*self.hosts, *self.uplinks, *self.networks)]
+        _check_unique(names, "More than one machine, network or uplink is named {!r}.")
+        machines = {host.name for host in self.hosts}
+        sites = {host.site for host in self.hosts if host.site}
         for rule in self.paths:
-            for end in rule.directions[0]:
-                if end not in known:
-                    raise ValueError(
-                        f"A path refers to the unknown machine or site {end!r}. "
-                        f"Known names: {', '.join(sorted(known))}."
-                    )
-        return self
-
-    @model_validator(mode="after")
-    def _check_networks(self) -> Layout:
-        known = {host.name for host in self.hosts}
-        names: set[str] = set()
+            _check_known("A path", rule.directions[0], "machine or site", machines | sites)
         for network in self.networks:
-            if network.name in known | names:
-                raise ValueError(f"More than one machine or network is named {network.name!r}.")
-            names.add(network.name)
-            members = set(network.hosts or known)
-            if members - known:
-                missing = min(members - known)
-                raise ValueError(
-                    f"Network {network.name!r} refers to the unknown machine {missing!r}. "
-                    f"Known machines: {', '.join(sorted(known))}."
-                )
-            if len(members) < 2:
+            _check_known(f"Network {network.name!r}", network.hosts or (), "machine", machines)
+            if len(set(network.hosts or machines)) < 2:
                 raise ValueError(f"Network {network.name!r} needs at least two machines.")
-        if self.master is not None and self.master not in names:
-            raise ValueError(
-                f"'master' refers to the unknown network {self.master!r}. "
-                f"Known networks: {', '.join(sorted(names)) or 'none'}."
-            )
-        if self.master is not None and not self.hosts_on(self.master)[0]:
-            raise ValueError(
-                f"The first machine, {self.hosts[0].name}, hosts the rendezvous, so it must be on the "
-                f"'master' network {self.master!r}."
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_uplinks(self) -> Layout:
-        known = {host.name for host in self.hosts}
-        names = known | {network.name for network in self.networks}
-        listed: set[str] = set()
         for uplink in self.uplinks:
-            if uplink.name in names:
-                raise ValueError(f"More than one machine, network or uplink is named {uplink.name!r}.")
-            names.add(uplink.name)
-            for name in uplink.hosts:
-                if name not in known:
-                    raise ValueError(
-                        f"Uplink {uplink.name!r} refers to the unknown machine {name!r}. "
-                        f"Known machines: {', '.join(sorted(known))}."
-                    )
-                if name in listed:
-                    raise ValueError(f"Machine {name!r} is listed twice in 'uplinks'. List it only once.")
-                listed.add(name)
-            if set(uplink.hosts) == known:
+            _check_known(f"Uplink {uplink.name!r}", uplink.hosts, "machine", machines)
+            if set(uplink.hosts) == machines:
                 raise ValueError(
                     f"All machines are behind uplink {uplink.name!r}, so it would carry no traffic. "
                     "Remove it, or add a machine outside it."
                 )
+        behind_uplinks = [name for uplink in self.uplinks for name in uplink.hosts]
+        _check_unique(behind_uplinks, "Machine {!r} is listed twice in 'uplinks'. List it only once.")
+        if self.master is not None:
+            _check_known("'master'", [self.master], "network", {network.name for network in self.networks})
+            if not self.hosts_on(self.master)[0]:
+                raise ValueError(
+                    f"The first machine, {self.hosts[0].name}, hosts the rendezvous, so it must be on the "
+                    f"'master' network {self.master!r}."
+                )
         return self
 
-    def links_of(self, host: Host) -> list[Host | SharedUplink]:
+    def links_of(self, host: Host) -> list[Link]:
         """Return a machine's own link, followed by its shared uplink if it has one."""
         return [host, *(uplink for uplink in self.uplinks if host.name in uplink.hosts)]
 
@@ -310,8 +271,6 @@ class Layout(_LayoutModel):
             path |= {key: _format_seconds(path[key]) for key in ("delay", "jitter") if key in path}
             if "loss" in path:
                 path["loss"] = f"{path['loss'] * 100:.9f}%"
-        if not self.uplinks:
-            del data["uplinks"]  # Releases that lack this key can still read the data.
         return data
 
     def path(self, source: int, target: int) -> PathConditions:
@@ -367,14 +326,14 @@ class Layout(_LayoutModel):
         """Return each shared uplink's lower bound, as if the machines behind it were one machine."""
         return [self._link_bound_s(uplink, uplink.hosts, nbytes) for uplink in self.uplinks]
 
-    def _link_bound_s(self, link: Host | SharedUplink, behind: Collection[str], nbytes: int) -> float:
+    def _link_bound_s(self, link: Link, behind: Collection[str], nbytes: int) -> float:
         inside = {self.host_index(name) for name in behind}
         outside = set(range(len(self.hosts))) - inside
         min_delay = min(min(self.path(i, j).delay, self.path(j, i).delay) for i in inside for j in outside)
         return nbytes * 8 / min(link.up, link.down) + min_delay
 
 
-def queue_bytes(link: Host | SharedUplink, rate: float) -> int:
+def queue_bytes(link: Link, rate: float) -> int:
     """Return a link's queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
     size = link.queue if isinstance(link.queue, int) else int(link.queue * rate / 8)
     return max(size, 2 * MTU)

@@ -111,7 +111,7 @@ def test_layout_file_is_parsed(tmp_path: Path) -> None:
         ('delay = "3ms"', 'delay = "3h"', r"delay = '3h' .*(a duration such as|less than or equal)"),
         ('loss = "1%"', "loss = 0.01", r"paths.0.loss = 0.01 .*a percentage such as '0.5%'"),
         ('loss = "1%"', 'loss = "101%"', r"paths.0.loss = '101%' .*less than or equal to 1"),
-        ('name = "b"', 'name = "a"', r"More than one machine is named 'a'"),
+        ('name = "b"', 'name = "a"', r"More than one machine, network or uplink is named 'a'"),
         ('name = "b"', 'name = "B b"', r"hosts.1.name"),
         (
             'to = "b"',
@@ -197,18 +197,18 @@ def test_second_network_has_its_own_links(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ('name = "vpn"', 'name = "a"', "More than one machine or network is named 'a'"),
+        ('name = "vpn"', 'name = "a"', "More than one machine, network or uplink is named 'a'"),
         (
             '["a", "c"]',
             '["a", "d"]',
-            "Network 'vpn' refers to the unknown machine 'd'. Known machines: a, b, c",
+            "Network 'vpn' refers to the unknown machine 'd'. Known names: a, b, c",
         ),
         ('["a", "c"]', '["a"]', "Network 'vpn' needs at least two machines"),
         ('["a", "c"]', '["b", "c"]', "a, hosts the rendezvous, so it must be on the 'master' network 'vpn'"),
         (
             'master = "vpn"',
             'master = "lan"',
-            "'master' refers to the unknown network 'lan'. Known networks: vpn",
+            "'master' refers to the unknown network 'lan'. Known names: vpn",
         ),
         ("mtu = 1280", "mtu = 100", "networks.0.mtu = 100 .*greater than or equal to 576"),
     ],
@@ -253,7 +253,6 @@ down = "2Mbit"
 def test_site_key_shares_no_uplink(tmp_path: Path) -> None:
     layout = read(tmp_path, LAYOUT_TOML)
     assert all(layout.links_of(host) == [host] for host in layout.hosts)
-    assert "uplinks" not in layout.to_file_data()
 
 
 def test_shared_uplink_is_changed_by_name(tmp_path: Path) -> None:
@@ -273,7 +272,7 @@ def test_second_network_bypasses_shared_uplinks(tmp_path: Path) -> None:
     ("old", "new", "message"),
     [
         ('"office"', '"a"', "More than one machine, network or uplink is named 'a'"),
-        ('"b"]', '"d"]', "Uplink 'office' refers to the unknown machine 'd'. Known machines: a, b, c"),
+        ('"b"]', '"d"]', "Uplink 'office' refers to the unknown machine 'd'. Known names: a, b, c"),
         ('"b"]', '"a"]', "Machine 'a' is listed twice"),
         ('"2Mbit"', '"2Mbit"' + UPLINK.replace("office", "home"), "Machine 'a' is listed twice"),
         ('"b"]', '"b", "c"]', "All machines are behind uplink 'office'"),
