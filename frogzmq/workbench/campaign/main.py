@@ -227,7 +227,7 @@ def new_record(settings: Settings, layout: Layout) -> Record:
         versions=current_versions,
         parameters=parameters,
         gradient_bytes=nbytes,
-        floor_s=max(layout.slowest_link_bound_s(nbytes), layout.total_bandwidth_bound_s(nbytes)),
+        floor_s=layout.lower_bound_s(nbytes),
     )
 
 

@@ -293,17 +293,17 @@ class Layout(_LayoutModel):
             raise ConfigError(f"The layout has no machine named {name!r}. Its machines: {', '.join(names)}.")
         return names.index(name.lower())
 
-    def slowest_link_bound_s(self, nbytes: int) -> float:
-        """Return a lower bound on the time of an all_reduce: the largest of any machine or shared uplink."""
-        return max(self.host_lower_bounds_s(nbytes) + self.uplink_lower_bounds_s(nbytes))
+    def lower_bound_s(self, nbytes: int) -> float:
+        """Return the best known lower bound on the time of an uncompressed all_reduce of ``nbytes``."""
+        return max(*self.link_bounds_s(nbytes), self.total_bandwidth_bound_s(nbytes))
 
     def total_bandwidth_bound_s(self, nbytes: int) -> float:
         """Return a lower bound on the time of an all_reduce, based on the total bandwidth of all links.
 
         With N machines, each byte of the result requires 2 (N - 1) transfers, which is the number of one-way
         messages needed in the gossip problem (Hajnal, Milner and Szemerédi 1972; for all_reduce, Patarasuk
-        and Yuan 2009). If all links are similar, this bound exceeds ``slowest_link_bound_s``, which depends
-        only on the slowest link. It also holds if the machines behind each shared uplink count as one.
+        and Yuan 2009). If all links are similar, this bound exceeds those of ``link_bounds_s``. It also
+        holds if the machines behind each shared uplink count as one.
         """
         outer_links = [self.links_of(host)[-1] for host in self.hosts]
         bounds = []
@@ -313,18 +313,16 @@ class Layout(_LayoutModel):
             bounds.append(total_bits / min(total_rates))
         return max(bounds)
 
-    def host_lower_bounds_s(self, nbytes: int) -> list[float]:
-        """Return each machine's lower bound, in seconds, on an uncompressed all_reduce of ``nbytes``.
+    def link_bounds_s(self, nbytes: int) -> list[float]:
+        """Return the lower bound that each machine's link imposes, followed by those of the shared uplinks.
 
         A machine must send its contribution once and receive the result once. Both can happen at the same
         time, so this takes ``nbytes`` at the lower of its upload and download bandwidths. The last byte also
-        needs the one-way delay to or from the nearest other machine.
+        needs the one-way delay to or from the nearest other machine. The machines behind a shared uplink
+        count as one.
         """
-        return [self._link_bound_s(host, [host.name], nbytes) for host in self.hosts]
-
-    def uplink_lower_bounds_s(self, nbytes: int) -> list[float]:
-        """Return each shared uplink's lower bound, as if the machines behind it were one machine."""
-        return [self._link_bound_s(uplink, uplink.hosts, nbytes) for uplink in self.uplinks]
+        bounds = [self._link_bound_s(host, [host.name], nbytes) for host in self.hosts]
+        return bounds + [self._link_bound_s(uplink, uplink.hosts, nbytes) for uplink in self.uplinks]
 
     def _link_bound_s(self, link: Link, behind: Collection[str], nbytes: int) -> float:
         inside = {self.host_index(name) for name in behind}

@@ -16,7 +16,7 @@ from frogzmq.fabric.config import bytes_in
 from frogzmq.fleet.commands import new_app
 from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
-from frogzmq.workbench.lab.layout import Congestion, Host, SharedUplink, known_layouts, load_layout
+from frogzmq.workbench.lab.layout import Congestion, known_layouts, load_layout
 
 app = new_app(
     "Emulate a network of machines on this one, using network namespaces and links with configurable "
@@ -196,13 +196,11 @@ def floor(
     """Print lower bounds on the time of an all_reduce in a layout, per link and overall."""
     nbytes = parse_bytes(size, "--size")
     loaded_layout = load_layout(layout)
-    links: list[Host | SharedUplink] = [*loaded_layout.hosts, *loaded_layout.uplinks]
-    bounds = loaded_layout.host_lower_bounds_s(nbytes) + loaded_layout.uplink_lower_bounds_s(nbytes)
-    for link, seconds in zip(links, bounds, strict=True):
+    bounds = loaded_layout.link_bounds_s(nbytes)
+    for link, seconds in zip((*loaded_layout.hosts, *loaded_layout.uplinks), bounds, strict=True):
         print(f"{link.name:16} up {link.up / 1e6:g} down {link.down / 1e6:g} Mbit/s: {seconds:.3f} s")
-    slowest_s = loaded_layout.slowest_link_bound_s(nbytes)
     total_s = loaded_layout.total_bandwidth_bound_s(nbytes)
-    print(f"Lower bound for an all_reduce of {size}, from the slowest link: {slowest_s:.3f} s")
+    print(f"Lower bound for an all_reduce of {size}, from the slowest link: {max(bounds):.3f} s")
     print(f"Lower bound from the total bandwidth of all links: {total_s:.3f} s")
 
 

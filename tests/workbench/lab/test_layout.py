@@ -37,9 +37,7 @@ def test_lower_bound_of_a_built_in_layout_comes_from_its_slowest_link(name: str)
     assert layout.about
     longest_delay_s = max(layout.path(i, j).delay for i, j in permutations(range(len(layout.hosts)), 2))
     assert (
-        LOWER_BOUNDS_S[name]
-        < layout.slowest_link_bound_s(8_000_000)
-        <= LOWER_BOUNDS_S[name] + longest_delay_s
+        LOWER_BOUNDS_S[name] < max(layout.link_bounds_s(8_000_000)) <= LOWER_BOUNDS_S[name] + longest_delay_s
     )
 
 
@@ -96,7 +94,7 @@ def test_layout_file_is_parsed(tmp_path: Path) -> None:
     assert layout.path(0, 1).delay == layout.path(1, 0).delay == 0.003
     assert (layout.path(0, 2).delay, layout.path(2, 0).loss, layout.path(1, 2).loss) == (0.04, 0.01, 0.01)
     assert (layout.path(2, 1).delay, layout.path(2, 1).jitter, layout.path(2, 1).loss) == (0.04, 5e-4, 0.0)
-    assert layout.host_lower_bounds_s(1_000_000) == pytest.approx([1.003, 16.003, 0.12])
+    assert layout.link_bounds_s(1_000_000) == pytest.approx([1.003, 16.003, 0.12])
     assert [layout.host_index(name) for name in "abc"] == [0, 1, 2]
     with pytest.raises(ConfigError, match="no machine named 'd'. Its machines: a, b, c"):
         layout.host_index("d")
@@ -231,7 +229,7 @@ def test_slowest_link_bound_uses_the_slower_direction(nbytes: int, up: float, do
     layout = Layout.model_validate({"hosts": rows, "delay": "0ms"})
     slow = layout.hosts[1].model_copy(update={"up": up, "down": down})
     layout = layout.model_copy(update={"hosts": [layout.hosts[0], slow]})
-    assert layout.slowest_link_bound_s(nbytes) == pytest.approx(nbytes * 8 / min(up, down))
+    assert max(layout.link_bounds_s(nbytes)) == pytest.approx(nbytes * 8 / min(up, down))
 
 
 def test_floor_command_prints_both_lower_bounds() -> None:

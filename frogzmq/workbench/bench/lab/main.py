@@ -150,9 +150,7 @@ def _measure(
         row: dict[str, Any] = {"backend": last.label, "nbytes": last.nbytes, "times_s": times}
         row |= {"median_s": statistics.median(times), "sent": [count / last.ops for count in last.sent]}
         row |= {"layout": name, "cc": congestion, "ranks_per_host": ranks_per_host, "declared": declare}
-        row["floor_s"] = max(
-            layout.slowest_link_bound_s(last.nbytes), layout.total_bandwidth_bound_s(last.nbytes)
-        )
+        row["floor_s"] = layout.lower_bound_s(last.nbytes)
         if layout.uplinks:
             row["uplink_sent"] = row["sent"][len(layout.hosts) :]
             row["sent"] = row["sent"][: len(layout.hosts)]
