@@ -22,7 +22,6 @@ from frogzmq.fleet.commands import console as new_console
 from frogzmq.workbench.bench import report
 from frogzmq.workbench.bench.lan.spec import ALL_REDUCE_SIZES, MODEL_SIZES, LanSpec
 from frogzmq.workbench.bench.launch import LayoutResult, run_layout
-from frogzmq.workbench.bench.micro import micro
 from frogzmq.workbench.bench.spec import (
     COLLECTIVES,
     COLLECTIVES_SIZE,
@@ -220,7 +219,7 @@ def bench(  # noqa: PLR0913 (one parameter per option)
             ranks or ("4" if single_layout else "2,4"), peers or ("1" if single_layout else "1,2")
         )
         check_divisible(spec, layouts)
-        measure = partial(_measure_layouts, spec, layouts, quick)
+        measure = partial(_measure_layouts, spec, layouts)
     elif ranks or peers or collectives or seconds != DEFAULT_SECONDS or backends != DEFAULT_BACKENDS:
         raise typer.BadParameter(
             "--ranks, --peers, --collectives, --seconds and --backends cannot be used with --lan."
@@ -251,9 +250,8 @@ def bench(  # noqa: PLR0913 (one parameter per option)
         console.print(f"Wrote the results to {json_file}.")
 
 
-def _measure_layouts(spec: Spec, layouts: list[RankLayout], quick: bool, console: Console) -> dict[str, Any]:
+def _measure_layouts(spec: Spec, layouts: list[RankLayout], console: Console) -> dict[str, Any]:
     start = time.monotonic()
-    rates = micro(0.05 if quick else 0.3)
     results: list[LayoutResult] = []
     # In addition to its measurement time, each cell needs time for tensor setup, warmup and checks.
     timeout_s = _STARTUP_ALLOWANCE_S + len(spec.cells()) * (2 * spec.seconds + 30)
@@ -262,8 +260,8 @@ def _measure_layouts(spec: Spec, layouts: list[RankLayout], quick: bool, console
         with console.status(f"{title}: starting") as status:
             results.append(run_layout(layout, spec, timeout_s, partial(_show_progress, status, title, spec)))
     elapsed = time.monotonic() - start
-    report.show(console, results, rates, elapsed)
-    return report.as_json(spec, results, rates, elapsed)
+    report.show(console, results, elapsed)
+    return report.as_json(spec, results, elapsed)
 
 
 def _show_progress(

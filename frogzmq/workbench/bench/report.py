@@ -91,12 +91,9 @@ def _ratio_text(value: float) -> Text:
     return Text(f"{value:.2f}", style="green" if value >= 1 else "red")
 
 
-def show(console: Console, results: list[LayoutResult], micro: dict[str, float], elapsed_s: float) -> None:
+def show(console: Console, results: list[LayoutResult], elapsed_s: float) -> None:
     """Print all result tables, followed by notes that explain the columns."""
-    micro_table = new_table("Single thread, per chunk", ["operation"], ["GB/s of input"])
-    for name, rate in micro.items():
-        micro_table.add_row(name, f"{rate:.2f}")
-    console.print(*map(layout_table, results), micro_table)
+    console.print(*map(layout_table, results))
     idle_bytes = max((result.peer_idle_bytes for result in results), default=0)
     notes = list(NOTES)
     if idle_bytes:
@@ -106,10 +103,8 @@ def show(console: Console, results: list[LayoutResult], micro: dict[str, float],
     console.print(*notes, f"Finished in {elapsed_s:.0f} s.", sep="\n", style="dim")
 
 
-def as_json(
-    spec: Spec, results: list[LayoutResult], micro: dict[str, float], elapsed_s: float
-) -> dict[str, Any]:
-    """Return all results as JSON-serializable values, in seconds, bytes and GB/s.
+def as_json(spec: Spec, results: list[LayoutResult], elapsed_s: float) -> dict[str, Any]:
+    """Return all results as JSON-serializable values, in seconds and bytes.
 
     Each entry of ``cells`` is one collective at one size. Its ``figures`` are the statistics of each backend,
     and its ``ratio`` is the speedup of the last backend over the first.
@@ -120,7 +115,6 @@ def as_json(
         "machine": {"cores": os.cpu_count(), "processor": platform.machine(), "kernel": platform.release()},
         "backends": list(spec.backends),
         "elapsed_s": elapsed_s,
-        "micro_gb_per_s": micro,
         "layouts": [
             {
                 "ranks": result.layout.ranks,

@@ -105,7 +105,7 @@ def test_table_lists_collectives_and_shows_a_single_size_in_its_title() -> None:
 
 def test_json_report_names_the_collective_of_each_cell() -> None:
     spec = make_spec("4k", 1.0, "gloo,frogzmq", collectives=True)
-    report = as_json(spec, [make_result((4096,), COLLECTIVE_NAMES)], {}, 1.0)
+    report = as_json(spec, [make_result((4096,), COLLECTIVE_NAMES)], 1.0)
     cells = report["layouts"][0]["cells"]
     assert [(cell["collective"], cell["nbytes"], cell["ratio"]) for cell in cells] == [
         (name, 4096, 2.0) for name in COLLECTIVE_NAMES

@@ -13,7 +13,6 @@ import typer
 from typer.testing import CliRunner
 
 from frogzmq.workbench.bench.main import app, make_layouts, make_spec
-from frogzmq.workbench.bench.micro import micro
 from frogzmq.workbench.bench.spec import DEFAULT_SIZES, RankLayout
 
 
@@ -61,12 +60,6 @@ def test_error_names_the_invalid_option() -> None:
     with pytest.raises(typer.BadParameter) as caught:
         make_spec("4,5", 1.0, "gloo,frogzmq")
     assert caught.value.param_hint == "--sizes"
-
-
-def test_microbenchmarks_report_plausible_rates() -> None:
-    figures = micro(0.0)
-    assert set(figures) == {"copy", "hash", "fold float32", "fold bfloat16", "fold float16"}
-    assert all(0.001 < rate < 1000 for rate in figures.values())
 
 
 def run_benchmark(tmp_path: Path, *arguments: str) -> dict[str, Any]:
