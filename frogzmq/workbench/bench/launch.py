@@ -1,8 +1,8 @@
 """Launches the ranks of a benchmark on this machine, collects their output, and cleans up.
 
 Each runtime directory represents one machine, so ranks that share a directory share a peer. A peer is started
-by its ranks and normally exits with them. After every run, even a failed one, any remaining peer is asked to
-stop, and is sent SIGTERM and then SIGKILL if it keeps running.
+by its ranks and normally exits with them. After every run, even a failed one, any remaining peer is sent
+SIGTERM, and then SIGKILL if it keeps running.
 """
 
 from __future__ import annotations
@@ -23,18 +23,17 @@ from frogzmq.base.platform import signals, terminal
 from frogzmq.base.platform.files import remove_tree
 from frogzmq.base.platform.network import free_port
 from frogzmq.base.platform.probes import GLOO_ON_LOOPBACK, private_bytes
-from frogzmq.base.platform.processes import descendants_of, is_alive, terminate
+from frogzmq.base.platform.processes import terminate, with_variable
 from frogzmq.base.types import Closable
 from frogzmq.errors import FrogError
-from frogzmq.fabric.config import environment
+from frogzmq.fabric.config import RUNTIME_DIR_VARIABLE, environment
 from frogzmq.workbench.bench import measure, probes
 from frogzmq.workbench.bench.measure import BackendStats, MemorySample, SampleBlock
-from frogzmq.workbench.bench.probes import PeerStatus, query_peer
 from frogzmq.workbench.bench.spec import DDP, RankLayout, Spec, tensor_bytes
 from frogzmq.workbench.processes import Processes
 
 _GRACE_S = 3.0
-"""How long a process has to exit after a stop request or a signal."""
+"""How long a process has to exit after a signal."""
 _TAIL_LINES = 40
 """How many of each rank's last output lines are kept for error messages."""
 
@@ -63,7 +62,6 @@ class Ranks(Closable):
         self.processes = Processes(_GRACE_S)
         self._on_line = on_line
         self._tails: list[deque[str]] = [deque(maxlen=_TAIL_LINES) for _ in range(layout.ranks)]
-        self._peer_pids: set[int] = set()
 
     def __enter__(self) -> Ranks:
         port = str(free_port())
@@ -90,7 +88,7 @@ class Ranks(Closable):
             "MASTER_PORT": port,
             "LOCAL_RANK": str(local_ranks.index(rank)),
             "LOCAL_WORLD_SIZE": str(len(local_ranks)),
-            "FROGZMQ_RUNTIME_DIR": str(self.runtime_dirs[host]),
+            RUNTIME_DIR_VARIABLE: str(self.runtime_dirs[host]),
             "OMP_NUM_THREADS": "1",
             "PYTHONUNBUFFERED": "1",
             **GLOO_ON_LOOPBACK,
@@ -102,13 +100,6 @@ class Ranks(Closable):
             self._tails[rank].append(line)
         if self._on_line is not None:
             self._on_line(rank, line)
-
-    def peers(self) -> list[tuple[int, PeerStatus]]:
-        """Return the machine index and the status of each peer that currently responds."""
-        statuses = [(host, query_peer(path)) for host, path in enumerate(self.runtime_dirs)]
-        found = [(host, status) for host, status in statuses if status is not None]
-        self._peer_pids.update(status.pid for _, status in found)
-        return found
 
     def wait(
         self, timeout_s: float, poll: Callable[[], None] | None = None, poll_interval_s: float = 0.1
@@ -146,21 +137,10 @@ class Ranks(Closable):
     def close(self) -> None:
         """Terminate all processes of the run and remove its files."""
         with _signals_ignored():
-            self.peers()
-            running = [process.pid for process in self.processes.all if process.poll() is None]
-            # A peer that is still starting does not respond yet, but it can be found as a child of a rank.
-            self._peer_pids.update(child for pid in running for child in descendants_of(pid))
             self.processes.close()
-            self._stop_peers()
+            for path in self.runtime_dirs:  # This also finds a peer that is still starting.
+                terminate(with_variable(RUNTIME_DIR_VARIABLE, str(path)), _GRACE_S)
             remove_tree(self.directory)
-
-    def _stop_peers(self) -> None:
-        for path in self.runtime_dirs:
-            query_peer(path, stop=True)
-        deadline = time.monotonic() + _GRACE_S
-        while any(is_alive(pid) for pid in self._peer_pids) and time.monotonic() < deadline:
-            time.sleep(0.05)
-        terminate(self._peer_pids, _GRACE_S)
 
 
 @contextlib.contextmanager

@@ -51,15 +51,10 @@ class PeerStatus:
     """The peer's status report, as sent in reply to a ``Peek`` request."""
 
 
-def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0) -> PeerStatus | None:
-    """Return the status of the peer that serves ``runtime_dir``, or None if it does not respond in time.
-
-    If ``stop`` is true, ask the peer to stop instead and return None, without waiting for its exit.
-    """
+def query_peer(runtime_dir: Path, *, timeout_s: float = 2.0) -> PeerStatus | None:
+    """Return the status of the peer that serves ``runtime_dir``, or None if it does not respond in time."""
     with suppress(FrogError, OSError), ControlConnection(runtime_dir, environment(), timeout_s) as peer:
-        if not stop:
-            return PeerStatus(peer.welcome.pid, tuple(peer.welcome.arena), peer.peek())
-        peer.stop(timeout_s=0.0)
+        return PeerStatus(peer.welcome.pid, tuple(peer.welcome.arena), peer.peek())
     return None
 
 

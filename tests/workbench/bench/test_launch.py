@@ -9,6 +9,7 @@ import pytest
 from support.running.waiting import wait_until
 
 from frogzmq.workbench.bench.launch import RankFailed, Ranks
+from frogzmq.workbench.bench.probes import query_peer
 from frogzmq.workbench.bench.spec import RankLayout
 
 pytestmark = pytest.mark.integration
@@ -113,9 +114,8 @@ time.sleep(600)
         RankLayout(2, 2), python_command(code), on_line=lambda rank, line: connected.append(rank)
     ) as ranks:
         wait_until(lambda: len(connected) == 2)
-        peers = ranks.peers()
+        peers = [query_peer(path) for path in ranks.runtime_dirs]
     assert sorted(connected) == [0, 1]
-    assert [host for host, _ in peers] == [0, 1]
-    assert len({view.pid for _, view in peers}) == 2
-    assert not any(is_alive(view.pid) for _, view in peers)
-    assert not any(Path(directory).exists() for _, view in peers for directory in view.arena)
+    assert len({view.pid for view in peers}) == 2
+    assert not any(is_alive(view.pid) for view in peers)
+    assert not any(Path(directory).exists() for view in peers for directory in view.arena)

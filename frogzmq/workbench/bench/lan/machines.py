@@ -83,8 +83,6 @@ def run_job(lan: LanSpec, job: Spec) -> None:
             if any(process.returncode == -signal.SIGKILL for process in ranks.processes.all):
                 message += "\nIf the machine ran out of memory, use smaller --sizes."
             raise RankFailed(message) from None
-    for name in NAMES:
-        namespaces.terminate_processes(name)
     for one, two in zip(*collector.blocks, strict=True):
         block = merge_ranks([one, two])
         block.sent = [*one.sent, *two.sent]  # Each rank has counted only its own machine.
