@@ -1,12 +1,13 @@
-"""Starts the processes of a measurement, and reads their output."""
+"""Starts the processes of a measurement, reads their output, and lets signals end them in order."""
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import threading
 from collections.abc import Callable, Mapping, Sequence
 
-from frogzmq.base.platform import children
+from frogzmq.base.platform import children, signals
 from frogzmq.base.platform.processes import terminate
 from frogzmq.base.types import Closable
 
@@ -49,3 +50,22 @@ def _read_lines(process: subprocess.Popen[str], on_line: Callable[[str], None]) 
     with process.stdout:
         for line in process.stdout:
             on_line(line.rstrip("\n"))
+
+
+def interrupt_on_signals() -> None:
+    """Make the first SIGINT, SIGTERM or SIGHUP raise ``KeyboardInterrupt``, so that the command cleans up.
+
+    This also re-enables SIGINT, which a shell ignores for commands started with ``&``. A SIGTERM or SIGHUP
+    that is already ignored, for example by ``nohup``, stays ignored.
+    """
+    others = [n for n in (signal.SIGTERM, *signals.HANGUP) if signal.getsignal(n) != signal.SIG_IGN]
+    handled = [signal.SIGINT, *others]
+
+    def interrupt(*_: object) -> None:
+        # Further signals must not interrupt the cleanup. Closing a terminal sends SIGHUP twice.
+        for other in handled:
+            signal.signal(other, lambda signum, frame: None)
+        raise KeyboardInterrupt
+
+    for signum in handled:
+        signal.signal(signum, interrupt)

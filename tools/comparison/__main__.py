@@ -15,7 +15,8 @@ from comparison_report import Report, agrees, table, with_spread
 
 from frogzmq.errors import FrogError
 from frogzmq.workbench.campaign.record import versions
-from frogzmq.workbench.lab.lab import interrupt_on_signals, unavailable_reason
+from frogzmq.workbench.lab.lab import unavailable_reason
+from frogzmq.workbench.processes import interrupt_on_signals
 
 ROOT = Path(__file__).resolve().parents[2]
 PUBLISHED = ROOT / "tools/comparison/results"

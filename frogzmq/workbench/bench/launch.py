@@ -7,13 +7,10 @@ SIGTERM, and then SIGKILL if it keeps running.
 
 from __future__ import annotations
 
-import contextlib
-import signal
 import tempfile
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -136,27 +133,10 @@ class Ranks(Closable):
 
     def close(self) -> None:
         """Terminate all processes of the run and remove its files."""
-        with _signals_ignored():
-            self.processes.close()
-            for path in self.runtime_dirs:  # This also finds a peer that is still starting.
-                terminate(with_variable(RUNTIME_DIR_VARIABLE, str(path)), _GRACE_S)
-            remove_tree(self.directory)
-
-
-@contextlib.contextmanager
-def _signals_ignored() -> Iterator[None]:
-    """Ignore SIGINT and SIGTERM, because cleanup takes several seconds and must not be interrupted."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    previous_handlers = {
-        signum: signal.signal(signum, signal.SIG_IGN) for signum in (signal.SIGINT, signal.SIGTERM)
-    }
-    try:
-        yield
-    finally:
-        for signum, handler in previous_handlers.items():
-            signal.signal(signum, handler)
+        self.processes.close()
+        for path in self.runtime_dirs:  # This also finds a peer that is still starting.
+            terminate(with_variable(RUNTIME_DIR_VARIABLE, str(path)), _GRACE_S)
+        remove_tree(self.directory)
 
 
 # ----------------------------------------------------------------------------------------------------

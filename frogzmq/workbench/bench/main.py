@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import time
 from contextlib import suppress
 from functools import partial
@@ -33,6 +32,7 @@ from frogzmq.workbench.bench.spec import (
     format_size,
     parse_size,
 )
+from frogzmq.workbench.processes import interrupt_on_signals
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
 
@@ -230,8 +230,7 @@ def bench(  # noqa: PLR0913 (one parameter per option)
         lan_spec = make_lan_spec(lan, spec.sizes if sizes else (), ddp, quick)
         machines = {"cores": cores or 0, "workers": workers or 0}
         measure = partial(measure_lan, lan_spec.model_copy(update=machines))
-    for signum in (signal.SIGINT, signal.SIGTERM):  # The parent process may have set SIGINT to be ignored.
-        signal.signal(signum, signal.default_int_handler)
+    interrupt_on_signals()
     if json_file is not None:
         json_file = expand_path(json_file, environment(), "--json")
         check_parent_dir(json_file, "--json")

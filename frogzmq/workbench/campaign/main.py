@@ -30,9 +30,10 @@ from frogzmq.workbench.campaign.systems import (
     parse_system,
 )
 from frogzmq.workbench.lab.emulator import build
-from frogzmq.workbench.lab.lab import interrupt_on_signals, unavailable_reason
+from frogzmq.workbench.lab.lab import unavailable_reason
 from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.main import CongestionOption, DeclareOption, LayoutArgument
+from frogzmq.workbench.processes import interrupt_on_signals
 
 app = new_app(
     "Compare Gloo and frogzmq by running the same training workload with each over emulated links. "

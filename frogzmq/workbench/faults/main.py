@@ -28,9 +28,10 @@ from frogzmq.workbench.campaign.systems import WorkloadName
 from frogzmq.workbench.faults.harness import MemberEvent, TeamHarness
 from frogzmq.workbench.faults.records import StepRecord, TrainingConfig, history, verify
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import Lab, interrupt_on_signals
+from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.main import LayoutArgument
+from frogzmq.workbench.processes import interrupt_on_signals
 
 FAULTS = ("kill", "peer", "cut", "sleep")
 Drill = Literal["kill", "peer", "cut", "sleep", "split", "join", "speeds", "power", "churn", "diloco"]

@@ -16,7 +16,6 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from types import FrameType
 from typing import cast
 
 from pydantic import BaseModel
@@ -251,25 +250,6 @@ def enter_machine(netns_name: str) -> None:
     """Move this process into a machine's network namespace, and out of the reach of Ctrl-C."""
     os.setsid()
     namespaces.enter(netns_name)
-
-
-def interrupt_on_signals() -> None:
-    """Make SIGTERM and SIGHUP raise ``KeyboardInterrupt``, so that the lab is cleaned up.
-
-    This also re-enables SIGINT, which a shell ignores for commands started with ``&``. A SIGTERM or SIGHUP
-    that is already ignored, for example by ``nohup``, stays ignored.
-    """
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    handled = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
-
-    def interrupt(signum: int, frame: FrameType | None) -> None:
-        # Closing a terminal sends SIGHUP twice. The second signal must not interrupt the cleanup.
-        for other in handled:
-            signal.signal(other, lambda signum, frame: None)
-        raise KeyboardInterrupt
-
-    for signum in handled:
-        signal.signal(signum, interrupt)
 
 
 def default_congestion_control() -> Congestion:

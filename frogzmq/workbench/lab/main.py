@@ -15,8 +15,9 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import bytes_in
 from frogzmq.fleet.commands import new_app
 from frogzmq.workbench.lab.emulator import Emulator
-from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
+from frogzmq.workbench.lab.lab import Lab, LabManifest, list_labs, take_down
 from frogzmq.workbench.lab.layout import Congestion, known_layouts, load_layout
+from frogzmq.workbench.processes import interrupt_on_signals
 
 app = new_app(
     "Emulate a network of machines on this one, using network namespaces and links with configurable "

@@ -32,10 +32,11 @@ from frogzmq.workbench.bench.lab.mpi import find_mpirun, launch
 from frogzmq.workbench.bench.main import parse_sizes
 from frogzmq.workbench.bench.measure import SampleBlock, all_times, parse_message
 from frogzmq.workbench.bench.spec import WORKER_MODULE, Spec
-from frogzmq.workbench.lab.lab import Lab, interrupt_on_signals
+from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Congestion, Layout, load_layout
 from frogzmq.workbench.lab.main import DeclareOption
 from frogzmq.workbench.lab.run import print_line, run
+from frogzmq.workbench.processes import interrupt_on_signals
 
 BACKENDS = ("gloo", "frogzmq")
 THIRD_PARTY_SYSTEMS = {
