@@ -1,4 +1,4 @@
-"""The ``frogzmq bench`` command, also run by ``make bench`` and ``python -m frogzmq.workbench.bench``."""
+"""The ``frogzmq bench`` command, also run by ``make bench``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from rich.console import Console
 from rich.status import Status
 
 from frogzmq.base.files import check_parent_dir, expand_path, write_atomic
-from frogzmq.errors import FrogError
 from frogzmq.fabric.config import as_rate, environment
 from frogzmq.fleet.commands import CONTEXT_SETTINGS
 from frogzmq.fleet.commands import console as new_console
@@ -235,14 +234,7 @@ def bench(  # noqa: PLR0913 (one parameter per option)
         json_file = expand_path(json_file, environment(), "--json")
         check_parent_dir(json_file, "--json")
     console = new_console()
-    try:
-        results = measure(console)
-    except FrogError as error:
-        console.print(f"The benchmark failed. {error}", style="red")
-        raise typer.Exit(2) from None
-    except KeyboardInterrupt:
-        console.print("Interrupted. All benchmark processes have exited.")
-        raise typer.Exit(130) from None
+    results = measure(console)
     if json_file is not None:
         text = json.dumps(results, indent=1)
         write_atomic(json_file, f"{text}\n", "benchmark results")

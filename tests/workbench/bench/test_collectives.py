@@ -176,7 +176,8 @@ def test_full_run_measures_every_collective_on_both_backends(tmp_path: Path) -> 
     command = [
         sys.executable,
         "-m",
-        "frogzmq.workbench.bench",
+        "frogzmq",
+        "bench",
         "--collectives",
         "--seconds",
         "0.2",
@@ -213,7 +214,7 @@ def test_ddp_option_measures_only_ddp_and_conflicts_with_collectives() -> None:
 @pytest.mark.soak
 def test_full_run_times_and_checks_ddp_steps(tmp_path: Path) -> None:
     out = tmp_path / "bench.json"
-    command = [sys.executable, "-m", "frogzmq.workbench.bench", "--ddp", "--seconds", "0.2"]
+    command = [sys.executable, "-m", "frogzmq", "bench", "--ddp", "--seconds", "0.2"]
     command += ["--sizes", "5M", "--ranks", "2", "--json", str(out)]
     process = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
     assert process.returncode == 0, process.stdout + process.stderr

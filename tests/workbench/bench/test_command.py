@@ -64,7 +64,7 @@ def test_error_names_the_invalid_option() -> None:
 
 def run_benchmark(tmp_path: Path, *arguments: str) -> dict[str, Any]:
     out = tmp_path / "bench.json"
-    command = [sys.executable, "-m", "frogzmq.workbench.bench", "--quick", "--json", str(out), *arguments]
+    command = [sys.executable, "-m", "frogzmq", "bench", "--quick", "--json", str(out), *arguments]
     process = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
     loaded: dict[str, Any] = json.loads(out.read_text())
@@ -126,7 +126,8 @@ def test_unknown_backend_is_named_in_the_error(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",
-        "frogzmq.workbench.bench",
+        "frogzmq",
+        "bench",
         "--quick",
         "--backends",
         "gloo,nosuch",
@@ -136,5 +137,5 @@ def test_unknown_backend_is_named_in_the_error(tmp_path: Path) -> None:
     command += ["--peers", "1", "--sizes", "4"]
     process = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
     assert process.returncode == 2
-    assert "nosuch" in process.stdout
-    assert "Traceback" not in process.stderr
+    assert "nosuch" in process.stderr
+    assert process.stderr.startswith("frogzmq: Rank 0 ")
