@@ -183,7 +183,7 @@ class Collector:
         now = time.monotonic()
         rank_bytes = sum(private_bytes(row["pid"]) for row in self.ready)
         peer_bytes = sum(private_bytes(row["peer"]) for row in self.ready if row["peer"])
-        arena_bytes = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in self.ready)
+        arena_bytes = sum(probes.arena_bytes(row["arena"]) for row in self.ready)
         if self.baseline is None:
             self.baseline = MemorySample(now, rank_bytes, peer_bytes, 0)
         rank_bytes -= self.baseline.rank_bytes

@@ -132,4 +132,4 @@ class LocalPlacement(Placement):
         if self.spec.peers == 1 or backend != "frogzmq" or not self._peer_pid:
             return 0
         peer = probes.query_peer(runtime_dir())
-        return probes.bytes_sent(peer) if peer else 0
+        return sum(link["bytes_sent"] for link in peer.snapshot["fabric"]["links"]) if peer else 0

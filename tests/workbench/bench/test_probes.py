@@ -59,24 +59,23 @@ def test_private_bytes_count_anonymous_memory_only(tmp_path: Path) -> None:
     assert private_bytes(NONEXISTENT_PID) == 0
 
 
-def test_allocated_bytes_exclude_holes_in_sparse_files(tmp_path: Path) -> None:
+def test_arena_bytes_exclude_holes_in_sparse_files(tmp_path: Path) -> None:
     sparse = tmp_path / "arena.0"
     with open(sparse, "wb") as file:
         file.truncate(1 << 30)
         file.write(b"x" * (1 << 20))
         file.flush()
         os.fsync(file.fileno())
-    assert 1 << 20 <= probes.allocated_bytes([sparse, tmp_path / "gone"]) < 16 << 20
+    assert 1 << 20 <= probes.arena_bytes([str(tmp_path), str(tmp_path / "gone")]) < 16 << 20
 
 
-def test_arena_files_lists_the_segments_in_all_directories(tmp_path: Path) -> None:
+def test_arena_bytes_count_the_segments_in_all_directories(tmp_path: Path) -> None:
     first = tmp_path / "memory"
     second = tmp_path / "disk"
     for path in (first / "arena.0", first / "arena.2", second / "arena.1", second / "other.0"):
         path.parent.mkdir(exist_ok=True)
-        path.touch()
-    found = probes.arena_files([str(first), str(second), str(tmp_path / "gone")])
-    assert found == sorted([first / "arena.0", first / "arena.2", second / "arena.1"])
+        path.write_bytes(os.urandom(1 << 20))
+    assert 3 << 20 <= probes.arena_bytes([str(first), str(second)]) < 4 << 20
 
 
 @pytest.mark.integration
