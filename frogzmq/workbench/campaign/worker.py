@@ -25,6 +25,7 @@ import frogzmq
 from frogzmq import hooks
 from frogzmq.diloco import DiLoCo
 from frogzmq.fabric.config import locate_runtime_dir
+from frogzmq.workbench.bench.lab.placement import between_barriers
 from frogzmq.workbench.bench.measure import emit
 from frogzmq.workbench.bench.probes import query_peer
 from frogzmq.workbench.campaign.systems import NON_DDP_VARIANTS, TORCHFT, RunSpec, Settings, parse_system
@@ -95,29 +96,6 @@ def _step(optimizer: torch.optim.Optimizer) -> None:
     optimizer.step()
 
 
-class TrafficCounters:
-    """Reads each machine's traffic counters from the link emulator. Only rank 0 gets values."""
-
-    def __init__(self, control_path: Path) -> None:
-        self._emulator = Emulator(control_path)
-        self._baseline = self._read()
-
-    def _read(self) -> tuple[list[int], list[int]]:
-        dist.barrier()
-        if dist.get_rank():
-            dist.barrier()
-            return [], []
-        stats = self._emulator.stats()
-        dist.barrier()
-        return [count.bytes for count in stats.up], [count.bytes for count in stats.down]
-
-    def since_start(self) -> tuple[list[int], list[int]]:
-        """Return each machine's bytes sent and received since construction. All ranks must call this."""
-        pairs = zip(self._baseline, self._read(), strict=True)
-        sent, received = ([b - a for a, b in zip(*pair, strict=True)] for pair in pairs)
-        return sent, received
-
-
 def train(workload: Workload, gradient_exchange: GradientExchange, settings: Settings) -> float:
     """Run all training steps, and return their duration on this rank in seconds."""
     rank = dist.get_rank()
@@ -173,13 +151,16 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     frogzmq.register()  # with Gloo, this also prevents an occasional abort at exit
     dist.init_process_group(system.backend, timeout=TIMEOUT, pg_options=options)
     gradient_exchange = make_exchange(system.variant, workload.model, settings, run_spec.bucket_view)
-    counters = TrafficCounters(Path(control_path))
+    emulator = Emulator(Path(control_path))
+    between_barriers(emulator.reset)
     setup_s = time.perf_counter() - start
     stepping_s = train(workload, gradient_exchange, settings)
     start = time.perf_counter()
     gradient_exchange.finish()
     finish_s = time.perf_counter() - start
-    sent, received = counters.since_start()
+    stats = between_barriers(emulator.stats)
+    sent = [link.bytes for link in stats.up] if stats else []
+    received = [link.bytes for link in stats.down] if stats else []
     observed = arrivals(run_spec.ranks_per_host) if system.mode and not system.variant else []
     loss, accuracy = example_module().evaluate(workload.model, workload.test_x, workload.test_y)
     rank_result = {

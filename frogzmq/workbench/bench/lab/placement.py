@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -28,6 +28,16 @@ PCCL_PORT = 48148
 PCCL_CONNECTIONS = 8
 """Connections from each machine to the next in PCCL's ring. Paths with high latency or loss need several."""
 PCCL_JOIN_TIMEOUT_S = 60.0
+
+T = TypeVar("T")
+
+
+def between_barriers(action: Callable[[], T]) -> T | None:
+    """Call ``action`` on rank 0 while no rank is sending, and return its result there."""
+    dist.barrier()
+    result = action() if dist.get_rank() == 0 else None
+    dist.barrier()
+    return result
 
 
 class RepeatedSum(Case):
@@ -75,19 +85,11 @@ class LabPlacement(Placement):
 
     @contextmanager
     def count_block(self, block: SampleBlock) -> Iterator[None]:
-        dist.barrier()
-        sent_before = self._bytes_sent()
-        dist.barrier()
+        emulator = Emulator(Path(self.spec.emulator_socket))
+        between_barriers(emulator.reset)
         yield
-        dist.barrier()
-        block.sent = [after - before for before, after in zip(sent_before, self._bytes_sent(), strict=True)]
-        dist.barrier()  # Keeps the ranks' reports out of the count.
-
-    def _bytes_sent(self) -> list[int]:
-        if dist.get_rank() != 0:
-            return []
-        stats = Emulator(Path(self.spec.emulator_socket)).stats()
-        return [count.bytes for count in stats.up] + [uplink["up"].bytes for uplink in stats.uplinks]
+        if stats := between_barriers(emulator.stats):
+            block.sent = [link.bytes for link in stats.up] + [link["up"].bytes for link in stats.uplinks]
 
     def times(self, spans: list[tuple[float, float]], nbytes: int) -> list[float]:
         if nbytes > MAX_SMALL_OP_BYTES:
