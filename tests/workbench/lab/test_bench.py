@@ -84,6 +84,6 @@ def test_unknown_system_is_rejected() -> None:
 
 def test_table_shows_the_busiest_shared_uplink() -> None:
     row = {"layout": "a", "cc": "bbr", "backend": "gloo", "nbytes": 100, "ranks_per_host": 1}
-    row |= {"median_s": 1.0, "times_s": [1.0], "floor_s": 1.0, "sent": [150, 200]}
+    row |= {"median_s": 1.0, "times_s": [1.0], "floor_s": 1.0, "sent": [150, 200], "uplink_sent": []}
     cells = table([row, row | {"uplink_sent": [100, 110]}]).columns[-1].cells
     assert list(cells) == ["2.00 x", "2.00 x (shared uplink: 1.10 x)"]

@@ -10,27 +10,26 @@ that compresses its data can beat that bound.
 from __future__ import annotations
 
 import json
-import statistics
-import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from statistics import median
 from typing import Annotated, Any
 
 import typer
 from rich.filesize import decimal
-from rich.table import Table
+from rich.table import Column, Table
 
 from frogzmq.base.compat import module_command
 from frogzmq.base.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
-from frogzmq.fleet.commands import console
+from frogzmq.fleet.commands import console, print_note
 from frogzmq.workbench.bench.lab.mpi import find_mpirun, launch
 from frogzmq.workbench.bench.main import parse_sizes
-from frogzmq.workbench.bench.measure import SampleBlock, all_times, parse_message
+from frogzmq.workbench.bench.measure import SampleBlock, all_times, by_cell, parse_message, ratio, summarize
 from frogzmq.workbench.bench.spec import WORKER_MODULE, Spec
 from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Congestion, Layout, load_layout
@@ -127,40 +126,19 @@ def _measure(
 ) -> list[dict[str, Any]]:
     """Start a lab, benchmark every system in it, and return one result row per system and size.
 
-    In a row, ``cc`` is the TCP congestion control, ``declared`` is whether the peers were configured with
-    their bandwidths, and ``floor_s`` is the lower bound on the time of one all_reduce. ``sent`` has each
-    machine's bytes per operation, and ``uplink_sent`` has those of the shared uplinks, if there are any.
+    In a row, ``cc`` is the TCP congestion control, and ``declared`` is whether the peers were configured with
+    their bandwidths.
     """
-    rows: list[dict[str, Any]] = []
-    pending: dict[str, list[SampleBlock]] = {}  # the blocks of the current size, by system
+    blocks: list[SampleBlock] = []
 
     def on_line(origin: str, line: str) -> None:
         kind, values = parse_message(line)
         if kind != "block":
             print_line(origin, line)
             return
-        pending.setdefault(values["label"], []).append(SampleBlock(**values))
-        systems = BACKENDS if values["label"] in BACKENDS else [values["label"]]
-        if all(len(pending.get(system, [])) == spec.passes for system in systems):
-            for system in systems:
-                add_row(pending.pop(system))
-
-    def add_row(blocks: list[SampleBlock]) -> None:
-        last = blocks[-1]
-        times = all_times(blocks)
-        row: dict[str, Any] = {"backend": last.label, "nbytes": last.nbytes, "times_s": times}
-        row |= {"median_s": statistics.median(times), "sent": [count / last.ops for count in last.sent]}
-        row |= {"layout": name, "cc": congestion, "ranks_per_host": ranks_per_host, "declared": declare}
-        row["floor_s"] = layout.lower_bound_s(last.nbytes)
-        if layout.uplinks:
-            row["uplink_sent"] = row["sent"][len(layout.hosts) :]
-            row["sent"] = row["sent"][: len(layout.hosts)]
-        rows.append(row)
-        print(
-            f"{name} {congestion} {row['backend']} {row['nbytes']} bytes: {row['median_s']:.3f} s "
-            f"({row['median_s'] / row['floor_s']:.2f} times the lower bound)",
-            file=sys.stderr,
-        )
+        block = SampleBlock(**values)
+        blocks.append(block)
+        print_note(f"{name} {congestion} {block.label} {block.nbytes} bytes: {median(block.times_s):.3f} s")
 
     with Lab(layout, f"bench-{name.rsplit('/', 1)[-1].removesuffix('.toml')}", congestion=congestion) as lab:
         socket = str(lab.manifest.control_path)
@@ -187,30 +165,43 @@ def _measure(
         timeout_s = THIRD_PARTY_BASE_TIMEOUT_S + THIRD_PARTY_TIMEOUT_FACTOR * (time.monotonic() - start)
         for system in extra_systems:
             if code := run_ranks(system, timeout_s=timeout_s):
-                print(
-                    f"{name} {congestion}: {system} failed with exit code {code}. See its output above.",
-                    file=sys.stderr,
+                print_note(
+                    f"{name} {congestion}: {system} failed with exit code {code}. See its output above."
                 )
-        print(f"{name} {congestion}: Finished in {time.monotonic() - start:.0f} s.", file=sys.stderr)
-    return rows
+        print_note(f"{name} {congestion}: Finished in {time.monotonic() - start:.0f} s.")
+    settings = {"layout": name, "cc": congestion, "ranks_per_host": ranks_per_host, "declared": declare}
+    return [settings | row for row in result_rows(layout, blocks)]
+
+
+def result_rows(layout: Layout, blocks: list[SampleBlock]) -> Iterator[dict[str, Any]]:
+    """Yield one row per size and system.
+
+    ``floor_s`` is the lower bound on the time of one all_reduce. ``sent`` has each machine's bytes per
+    operation, and ``uplink_sent`` has those of the shared uplinks.
+    """
+    for (_, nbytes), cell in by_cell(blocks).items():
+        for system, turns in cell.items():
+            stats = summarize(turns)
+            yield {
+                "backend": system,
+                "nbytes": nbytes,
+                "times_s": all_times(turns),
+                "median_s": stats.median_s,
+                "speedup": ratio(summarize(cell["gloo"]), stats),
+                "floor_s": layout.lower_bound_s(nbytes),
+                "sent": stats.sent_per_op[: len(layout.hosts)],
+                "uplink_sent": stats.sent_per_op[len(layout.hosts) :],
+            }
 
 
 def table(rows: list[dict[str, Any]]) -> Table:
-    """Return the results table. Speedups are over Gloo with the same layout, congestion control and size."""
-    results = Table(box=None)
-    for title in ("layout", "cc", "size", "backend"):
-        results.add_column(title)
-    for title in ("median (s)", "range (s)", "speedup vs Gloo", "time / bound", "max sent / size"):
-        results.add_column(title, justify="right")
-    gloo_s = {}  # by size. Gloo's row comes first in each lab.
+    figures = ["median (s)", "range (s)", "speedup vs Gloo", "time / bound", "max sent / size"]
+    results = Table(
+        "layout", "cc", "size", "backend", *(Column(name, justify="right") for name in figures), box=None
+    )
     for row in rows:
-        if row["backend"] == "gloo":
-            gloo_s[row["nbytes"]] = row["median_s"]
-            speedup = ""
-        else:
-            speedup = f"{gloo_s[row['nbytes']] / row['median_s']:.2f}"
         sent = f"{max(row['sent']) / row['nbytes']:.2f} x"
-        if "uplink_sent" in row:
+        if row["uplink_sent"]:
             sent += f" (shared uplink: {max(row['uplink_sent']) / row['nbytes']:.2f} x)"
         results.add_row(
             row["layout"],
@@ -219,7 +210,7 @@ def table(rows: list[dict[str, Any]]) -> Table:
             row["backend"],
             f"{row['median_s']:.3f}",
             f"{min(row['times_s']):.3f}-{max(row['times_s']):.3f}",
-            speedup,
+            "" if row["backend"] == "gloo" else f"{row['speedup']:.2f}",
             f"{row['median_s'] / row['floor_s']:.2f}",
             sent,
         )
