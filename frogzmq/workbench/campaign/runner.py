@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections import deque
+from collections import defaultdict
 from collections.abc import Callable
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
+
+from pydantic import ValidationError
 
 from frogzmq.base.compat import module_command
 from frogzmq.base.text import format_duration
@@ -22,7 +24,6 @@ from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.run import run
 
-TAIL_LINES = 12
 MAX_LINE_CHARS = 300
 TIMEOUT_FACTOR = 40.0
 """The default timeout allows each step this multiple of the lower bound on its communication time."""
@@ -56,83 +57,57 @@ def run_campaign(record: Record, path: Path, timeout_s: float, log: Callable[[st
             )
 
 
-class RunOutput:
-    """Collects the output of a run: each rank's result, and its last lines for error messages."""
-
-    def __init__(self) -> None:
-        self.results: dict[int, dict[str, Any]] = {}
-        self.tails: dict[int, deque[str]] = {}
-
-    def on_line(self, rank: int, text: str) -> None:
-        """Handle one line of a rank's output. This is called from the reader threads."""
-        kind, values = parse_message(text)
-        if kind == "result":
-            self.results[rank] = values
-        elif text.strip():
-            self.tails.setdefault(rank, deque(maxlen=TAIL_LINES)).append(text.strip())
-
-    def failure_reason(self, exit_code: int, world_size: int, timeout_s: float) -> str:
-        """Return a description of the failure, or "" if the run succeeded."""
-        if exit_code == 0 and len(self.results) == world_size:
-            return ""
-        summary = f"A rank exited with code {exit_code}"
-        if exit_code == 124:  # The exit code that ``lab.run.run`` returns on timeout.
-            summary = f"Timed out after {timeout_s:.0f} s"
-        last_lines = [
-            f"rank {rank}: {tail[-1][:MAX_LINE_CHARS]}" for rank, tail in sorted(self.tails.items())
-        ]
-        return "; ".join([summary, *last_lines])
-
-
 def execute_run(spec: RunSpec, record: Record, timeout_s: float) -> Run:
     """Execute one run.
 
     A failure of the run or its lab is recorded in the result's ``error``. A problem that would prevent any
     lab from starting raises ``ConfigError``.
     """
-    output = RunOutput()
     outcome = Run(turn=spec, began=datetime.now(timezone.utc).isoformat(timespec="seconds"), wall_s=0)
     start = time.monotonic()
     try:
-        outcome.error = _run_in_lab(spec, record, timeout_s, output)
+        outcome = Run.model_validate(outcome.model_dump() | _run_in_lab(spec, record, timeout_s))
     except LabError as error:
         outcome.error = str(error)
-    outcome.wall_s = round(time.monotonic() - start, 3)
-    if outcome.error:
-        return outcome
-    results = [output.results[rank] for rank in sorted(output.results)]
-    measurements = {
-        # The keys "shards" and "shard" hold per-rank results. They are unrelated to the ``shard`` mode.
-        "shards": [result["shard"] for result in results],
-        "sent": results[0]["sent"],
-        "received": results[0]["received"],
-        "arrivals": [arrival for result in results for arrival in result["arrivals"]],
-    }
-    try:
-        return Run.model_validate(outcome.model_dump() | measurements)
-    except ValueError as error:  # For example, the loss is NaN.
+    except ValidationError as error:  # For example, the loss is NaN.
         outcome.error = f"A rank reported an invalid result: {error}"
-        return outcome
+    outcome.wall_s = round(time.monotonic() - start, 3)
+    return outcome
 
 
-def _run_in_lab(spec: RunSpec, record: Record, timeout_s: float, output: RunOutput) -> str:
-    """Run the ranks in a new lab. Return a description of the failure, or "" on success."""
+def _run_in_lab(spec: RunSpec, record: Record, timeout_s: float) -> dict[str, list[Any]]:
+    """Run the ranks in a new lab, and return the lists of a ``Run``. Raises ``LabError`` if the run fails."""
     settings = record.settings
-    world_size = spec.ranks_per_host * len(record.layout.hosts)
+    results: dict[int, dict[str, list[Any]]] = {}  # each rank's part of those lists
+    last_lines: dict[int, str] = {}
+
+    def on_line(rank: int, line: str) -> None:
+        kind, values = parse_message(line)
+        if kind == "result":
+            results[rank] = values
+        elif line.strip():
+            last_lines[rank] = f"rank {rank}: {line.strip()[:MAX_LINE_CHARS]}"
+
     name = f"campaign-{os.getpid()}"
     # All systems use the same packet loss seed within a repeat, and each repeat uses a different seed.
     with Lab(record.layout, name, congestion=settings.congestion, seed=spec.repeat + 1) as lab:
         worker_args = [str(lab.manifest.control_path), settings.model_dump_json(), spec.model_dump_json()]
         command = [*module_command("frogzmq.workbench.campaign.worker"), *worker_args]
         exit_code = run(
-            lab,
-            command,
-            spec.ranks_per_host,
-            timeout_s=timeout_s,
-            on_line=output.on_line,
-            declare=settings.declare,
+            lab, command, spec.ranks_per_host, timeout_s=timeout_s, on_line=on_line, declare=settings.declare
         )
         overflow = lab.emulator.stats().overflow
     if overflow:
-        return f"The link emulator ran out of memory and dropped {overflow} packets, so this run is invalid."
-    return output.failure_reason(exit_code, world_size, timeout_s)
+        raise LabError(
+            f"The link emulator ran out of memory and dropped {overflow} packets, so this run is invalid."
+        )
+    if exit_code or len(results) < spec.ranks_per_host * len(record.layout.hosts):
+        summary = f"A rank exited with code {exit_code}"
+        if exit_code == 124:  # The exit code that ``lab.run.run`` returns on timeout.
+            summary = f"Timed out after {timeout_s:.0f} s"
+        raise LabError("; ".join([summary, *(last_lines[rank] for rank in sorted(last_lines))]))
+    measurements = defaultdict[str, list[Any]](list)
+    for rank in sorted(results):
+        for key, items in results[rank].items():
+            measurements[key] += items
+    return measurements

@@ -175,8 +175,8 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     }
     if gradient_exchange.report is not None:
         rank_result |= {"used": gradient_exchange.report.used, "skipped": gradient_exchange.report.skipped}
-    # The key "shard" holds this rank's ``record.RankResult``. It is unrelated to the ``shard`` mode.
-    emit("result", shard=rank_result, sent=sent, received=received, arrivals=observed)
+    # These are this rank's parts of the lists in ``record.Run``.
+    emit("result", shards=[rank_result], sent=sent, received=received, arrivals=observed)
     dist.barrier()
     # If DDP outlived a Gloo group, it would join Gloo's threads while holding the GIL, which can deadlock.
     del gradient_exchange

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from hypothesis import given
@@ -12,6 +14,7 @@ from hypothesis import strategies as st
 from support.cli.campaigns import record, run
 
 from frogzmq.errors import ConfigError
+from frogzmq.workbench.bench.measure import MESSAGE_PREFIX
 from frogzmq.workbench.campaign import runner
 from frogzmq.workbench.campaign.record import Record, Run, read_record, resume_record, versions
 from frogzmq.workbench.campaign.systems import RunSpec, Settings, parse_system, schedule
@@ -116,6 +119,39 @@ def test_interrupted_campaign_resumes(tmp_path: Path, monkeypatch: pytest.Monkey
     runner.run_campaign(resume_record(path, record(repeats=3)), path, 60, log.append)
     assert len(read_record(path).runs) == 6
     assert resume_record(path, record()).settings.repeats == 3
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "loss", "error"),
+    [
+        (0, 0.5, ""),
+        (0, float("nan"), "A rank reported an invalid result: .*finite.*"),
+        (3, 0.5, "A rank exited with code 3; rank 0: last of 0; rank 1: last of 1"),
+        (124, 0.5, "Timed out after 60 s; rank 0: .*"),
+    ],
+)
+def test_output_of_the_ranks_becomes_a_run(
+    monkeypatch: pytest.MonkeyPatch, exit_code: int, loss: float, error: str
+) -> None:
+    campaign = record()
+    spec = campaign.pending_runs()[0]
+    expected = run(spec, 1.0, 2.0)
+
+    def run_ranks(*_, on_line, **__) -> int:
+        for rank in (1, 0):
+            shard = expected.shards[rank].model_dump() | {"held_out_loss": loss}
+            message = json.dumps(["result", {"shards": [shard], "sent": [] if rank else expected.sent}])
+            for line in ("first", f"last of {rank}", "", MESSAGE_PREFIX + message):
+                on_line(rank, line)
+        return exit_code
+
+    lab = MagicMock()
+    lab.return_value.__enter__.return_value.emulator.stats.return_value.overflow = 0
+    monkeypatch.setattr(runner, "Lab", lab)
+    monkeypatch.setattr(runner, "run", run_ranks)
+    result = runner.execute_run(spec, campaign, 60)
+    assert re.fullmatch(error, result.error, re.DOTALL)
+    assert (result.shards, result.sent) == (([], []) if error else (expected.shards, expected.sent))
 
 
 def test_different_campaign_cannot_resume_an_existing_record(tmp_path: Path) -> None:
