@@ -7,18 +7,23 @@ gradients). Its settings and results are saved in a JSON file, the *record*.
 from __future__ import annotations
 
 import json
+import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
+from rich.markdown import Markdown
 
 from frogzmq.base.files import check_parent_dir, expand_path
 from frogzmq.base.platform.shell import quote_operand
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import environment
 from frogzmq.fleet.commands import console, new_app, print_note
+from frogzmq.workbench.campaign.figures import cells
 from frogzmq.workbench.campaign.record import Record, read_record, resume_record, versions
+from frogzmq.workbench.campaign.report import markdown, write_report
+from frogzmq.workbench.campaign.runner import default_timeout_s, run_campaign
 from frogzmq.workbench.campaign.systems import (
     MODES,
     ORDERS,
@@ -154,7 +159,11 @@ def run(  # noqa: PLR0913  There is one parameter per command-line option.
     check_parent_dir(path, "--out")
     record = resume_record(path, new_record(settings, loaded_layout))
     _execute(record, path, timeout)
-    _print_results([record], as_json)
+    if as_json:
+        _print_json([record])
+    else:
+        text = markdown([record], plot_files=[[]])
+        console().print(Markdown(text) if sys.stdout.isatty() else text)
     raise typer.Exit(EXIT_RUNS_FAILED if any(run.error for run in record.runs) else 0)
 
 
@@ -175,10 +184,8 @@ def report(
     env = environment()
     loaded_records = [read_record(expand_path(path, env)) for path in records]
     if as_json:
-        _print_results(loaded_records, as_json)
+        _print_json(loaded_records)
         return
-    from frogzmq.workbench.campaign.report import write_report
-
     print(write_report(loaded_records, expand_path(out, env, "--out"), plots=plots))
 
 
@@ -233,8 +240,6 @@ def new_record(settings: Settings, layout: Layout) -> Record:
 
 
 def _execute(record: Record, path: Path, timeout_s: float) -> None:
-    from frogzmq.workbench.campaign.runner import default_timeout_s, run_campaign
-
     interrupt_on_signals()
     build()  # Build the emulator first, so that a missing compiler is not recorded as a failed run.
     record.write(path)
@@ -252,24 +257,9 @@ def _execute(record: Record, path: Path, timeout_s: float) -> None:
     )
 
 
-def _print_results(records: list[Record], as_json: bool) -> None:
-    """Print the results to stdout, as tables or as JSON."""
-    from frogzmq.workbench.campaign.figures import cells
-
-    if as_json:
-        results: list[dict[str, Any]] = [
-            {"settings": record.settings.model_dump(), "cells": [cell.model_dump() for cell in cells(record)]}
-            for record in records
-        ]
-        print(json.dumps(results, indent=1))
-        return
-    from rich import box
-    from rich.table import Table
-
-    from frogzmq.workbench.campaign.report import tables
-
-    for title, (header, *body) in tables(records):
-        table = Table(*header, title=title, title_justify="left", box=box.SIMPLE_HEAD)
-        for row in body:
-            table.add_row(*row)
-        console().print(table)
+def _print_json(records: list[Record]) -> None:
+    results = [
+        {"settings": record.settings.model_dump(), "cells": [cell.model_dump() for cell in cells(record)]}
+        for record in records
+    ]
+    print(json.dumps(results, indent=1))

@@ -85,20 +85,6 @@ def markdown(records: Sequence[Record], plot_files: Sequence[Sequence[str]]) -> 
     return "\n\n".join([*parts, NOTES])
 
 
-def tables(records: Sequence[Record]) -> list[tuple[str, Table]]:
-    """Return (title, table) pairs for printing in a terminal."""
-    titled_tables = []
-    for record in records:
-        for cell in cells(record):
-            if cell.rows:
-                titled_tables.append((f"{record.title}: {cell.title}", _table(TIME_COLUMNS, cell.rows)))
-                titled_tables.append(("", _table(RESULT_COLUMNS, cell.rows)))
-        variants = variants_table(record)
-        if len(variants) > 1:
-            titled_tables.append((f"{record.title}: variants (not equivalent to DDP)", variants))
-    return titled_tables
-
-
 def _overview(records: Sequence[Record]) -> Table:
     """Return a table with one row per cell: Gloo's median time and every other system's speedup."""
     record_cells = [(record, cell) for record in records for cell in cells(record)]

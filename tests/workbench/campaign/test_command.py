@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 from frogzmq.workbench.campaign.figures import cells
 from frogzmq.workbench.campaign.main import app
 from frogzmq.workbench.campaign.record import Record, read_record
-from frogzmq.workbench.campaign.report import tables
 from frogzmq.workbench.lab.lab import unavailable_reason
 
 SAMPLE = Path(__file__).with_name("sample.json")
@@ -88,6 +87,7 @@ def run_campaign(out: Path, layout: str, *arguments: str, timeout: float = 200) 
     command = [sys.executable, "-m", "frogzmq", "campaign", "run", layout, "--out", str(out), *arguments]
     result = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
     assert result.returncode == 0, result.stderr
+    assert "| speedup vs Gloo |" in result.stdout
     return read_record(out), result.stderr
 
 
@@ -127,10 +127,3 @@ def test_campaign_runs_every_system(tmp_path: Path) -> None:
     assert all(row.ranks_equal for row in cell.rows)
     assert len({tuple(row.hashes) for row in cell.rows[1:4]}) == 1  # All modes are bitwise identical.
     assert cell.rows[4].as_gloo
-
-
-def test_tables_for_the_terminal_have_a_value_in_every_column() -> None:
-    found = tables([read_record(SAMPLE)])
-    assert found
-    for title, (header, *rows) in found:
-        assert {len(row) for row in rows} == {len(header)}, title
