@@ -12,7 +12,6 @@ import os
 import platform
 import statistics
 import subprocess
-from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal
@@ -134,21 +133,10 @@ class Record(RecordModel):
         done = {run.turn for run in self.runs}
         return [spec for spec in schedule(self.settings) if spec not in done]
 
-    def estimate_remaining_s(self, pending: Sequence[RunSpec]) -> float | None:
-        """Estimate the seconds needed for the pending runs, or return None if no run has succeeded yet.
-
-        A run's estimate is the median duration of the successful runs with the same system and ranks per
-        machine. If there is no such run, it is the median of all successful runs.
-        """
-        successful = [run for run in self.runs if not run.error]
-        if not successful:
-            return None
-        overall_median = statistics.median(run.wall_s for run in successful)
-        total = 0.0
-        for spec in pending:
-            similar = [run.wall_s for run in successful if _similarity_key(run.turn) == _similarity_key(spec)]
-            total += statistics.median(similar) if similar else overall_median
-        return total
+    def estimate_remaining_s(self) -> float | None:
+        """Estimate the seconds needed for the pending runs, or return None if no run has succeeded yet."""
+        times = [run.wall_s for run in self.runs if not run.error]
+        return len(self.pending_runs()) * statistics.fmean(times) if times else None
 
     def write(self, path: Path) -> None:
         """Replace the file atomically, so that a reader or an interrupt never sees a partial record."""
@@ -156,10 +144,6 @@ class Record(RecordModel):
         runs = ",\n  ".join(json.dumps(run) for run in data.pop("runs"))
         head = json.dumps(data, indent=1).removesuffix("\n}")
         write_atomic(path, f'{head},\n "runs": [\n  {runs}\n ]\n}}\n', "campaign record")
-
-
-def _similarity_key(spec: RunSpec) -> tuple[str, int]:
-    return spec.system, spec.ranks_per_host
 
 
 def read_record(path: Path) -> Record:

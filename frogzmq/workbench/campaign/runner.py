@@ -40,8 +40,8 @@ def run_campaign(record: Record, path: Path, timeout_s: float, log: Callable[[st
     """Execute all pending runs, and save the record after each one. Failed runs are recorded too."""
     pending = record.pending_runs()
     total = len(pending) + len(record.runs)
-    for index, spec in enumerate(pending):
-        remaining_s = record.estimate_remaining_s(pending[index:])
+    for spec in pending:
+        remaining_s = record.estimate_remaining_s()
         eta = "" if remaining_s is None else f" (about {format_duration(remaining_s)} remaining)"
         log(f"[{len(record.runs) + 1}/{total}] {spec}{eta}")
         result = execute_run(spec, record, timeout_s)

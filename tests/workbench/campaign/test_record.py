@@ -169,14 +169,14 @@ def test_different_campaign_cannot_resume_an_existing_record(tmp_path: Path) -> 
         resume_record(path, other)
 
 
-def test_remaining_time_is_estimated_from_runs_of_the_same_system() -> None:
+def test_remaining_time_is_estimated_from_the_finished_runs() -> None:
     campaign = record("gloo,auto", repeats=2)
-    assert campaign.estimate_remaining_s(campaign.pending_runs()) is None
+    assert campaign.estimate_remaining_s() is None
     specs = schedule(campaign.settings)
     campaign.runs = [run(specs[0], 1.0).model_copy(update={"wall_s": 100.0})]
-    assert campaign.estimate_remaining_s(campaign.pending_runs()) == 300
+    assert campaign.estimate_remaining_s() == 300
     campaign.runs.append(run(specs[1], 1.0).model_copy(update={"wall_s": 20.0}))
-    assert campaign.estimate_remaining_s(campaign.pending_runs()) == 120
+    assert campaign.estimate_remaining_s() == 120
 
 
 @pytest.mark.integration
