@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -37,12 +37,7 @@ def draw(record: Record, directory: Path, prefix: str) -> list[str]:
     measured_cells = [cell for cell in cells(record) if any(row.times_s for row in cell.rows)]
     figures: list[tuple[str, Figure]] = []
     if measured_cells:
-        figures.append(
-            ("elapsed", _side_by_side(measured_cells, lambda axes, cell: _elapsed(axes, cell, record)))
-        )
-    repeated = [cell for cell in measured_cells if any(len(row.times_s) > 1 for row in cell.rows)]
-    if repeated:
-        figures.append(("spread", _side_by_side(repeated, _spread)))
+        figures.append(("elapsed", _side_by_side(measured_cells, record)))
     if any(run.arrivals for run in record.runs):
         figures.append(("arrivals", _arrivals(record)))
     names = []
@@ -53,13 +48,13 @@ def draw(record: Record, directory: Path, prefix: str) -> list[str]:
     return names
 
 
-def _side_by_side(plotted_cells: Sequence[Cell], plot: Callable[[Axes, Cell], None]) -> Figure:
+def _side_by_side(plotted_cells: Sequence[Cell], record: Record) -> Figure:
     """Return a figure with one subplot per cell."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(1.5 + 3.7 * len(plotted_cells), 3.4), layout="constrained")
         subplots = figure.subplots(1, len(plotted_cells), squeeze=False, sharey=True)
         for axes, cell in zip(subplots[0], plotted_cells, strict=True):
-            plot(axes, cell)
+            _elapsed(axes, cell, record)
             axes.set_title(cell.title.replace(", ", "\n"), fontsize=8)
             axes.set_xlabel("system")
             axes.tick_params(axis="x", rotation=30)
@@ -77,19 +72,6 @@ def _elapsed(axes: Axes, cell: Cell, record: Record) -> None:
     axes.axhline(record.floor_s * record.settings.steps, color="black", linestyle=":", label="lower bound")
     axes.set_ylabel("time on the slowest rank (s)")
     axes.legend(loc="lower right", fontsize=7)
-
-
-def _spread(axes: Axes, cell: Cell) -> None:
-    """Plot each run's deviation from its system's median time."""
-    for row in cell.rows:
-        if row.median_s and len(row.times_s) > 1:
-            deviations = [(seconds / row.median_s - 1) * 100 for seconds in row.times_s]
-            color = GLOO_COLOR if row.system == "gloo" else FROGZMQ_COLOR
-            axes.plot(
-                [row.system] * 2, [min(deviations), max(deviations)], color=color, linewidth=6, alpha=0.5
-            )
-            axes.plot([row.system] * len(deviations), deviations, "k.")
-    axes.set_ylabel("deviation from the system's median (%)")
 
 
 def _arrivals(record: Record) -> Figure:

@@ -39,11 +39,6 @@ CAPTIONS = {
         "Bars show each system's median, and points show single runs. Lower is faster. "
         "The dotted line is the lower bound.",
     ),
-    "spread": (
-        "Variation between repeats",
-        "Each point shows a run's deviation from its system's median. "
-        "Differences between systems that are smaller than this variation are not meaningful.",
-    ),
     "arrivals": (
         "Arrival times of contributions",
         "Each row is a source, each color is a receiving machine, and each point is one of the last "

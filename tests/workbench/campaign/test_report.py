@@ -113,10 +113,8 @@ def test_report_of_a_recorded_campaign_has_reproducible_plots(tmp_path: Path) ->
     path = write_report([campaign], tmp_path)
     text = path.read_text()
     plots = sorted(entry.name for entry in tmp_path.glob("*.svg"))
-    assert plots == ["1-arrivals.svg", "1-elapsed.svg"], "a single repeat must not get a spread plot"
+    assert plots == ["1-arrivals.svg", "1-elapsed.svg"]
     assert all(f"]({name})\n\n*" in text for name in plots), "every plot must have a caption"
-    twice = campaign.model_copy(update={"runs": campaign.runs * 2})
-    assert "](1-spread.svg)" in write_report([twice], tmp_path / "twice").read_text()
     for name in campaign.settings.systems:
         assert f"| {name} | " in text
     assert "lan-2" in (tmp_path / "1-arrivals.svg").read_text()
