@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import difflib
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -32,10 +31,8 @@ ORDERS = tuple(str(order) for order in Order)
 WorkloadName = Literal["digits", "text"]
 
 
-class WorkloadDefaults(BaseModel):
+class WorkloadDefaults(NamedTuple):
     """The default hyperparameters of a workload."""
-
-    model_config = ConfigDict(frozen=True)
 
     steps: int
     batch: int
@@ -49,10 +46,8 @@ WORKLOAD_DEFAULTS: dict[WorkloadName, WorkloadDefaults] = {
 }
 
 
-class System(BaseModel):
+class System(NamedTuple):
     """A method of exchanging gradients: ``gloo``, a frogzmq ``MODE`` or ``MODE:ORDER``, or a variant."""
-
-    model_config = ConfigDict(frozen=True)
 
     name: str
     mode: str = ""
@@ -80,10 +75,8 @@ def parse_system(name: str) -> System:
     if mode in MODES and (order or "machine") in ORDERS and not name.endswith(":"):
         return System(name=name, mode=mode, order=order or "machine")
     known = [GLOO, *MODES, *VARIANTS]
-    matches = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
-    suggestion = f" Did you mean {matches[0]!r}?" if matches else ""
     raise ConfigError(
-        f"Unknown system {name!r} for --systems.{suggestion} Choose from: {', '.join(known)}. "
+        f"Unknown system {name!r} for --systems. Choose from: {', '.join(known)}. "
         f"A mode can be followed by an order ({', '.join(ORDERS)}), as in auto:gloo."
     )
 
