@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 
 
 def test_verify_rejects_duplicate_samples_missing_samples_and_differing_parameters() -> None:
-    first = StepRecord(0, 1, 0.0, 1, 0, "start", "one", [0, 1], 0, 1, 2, "bits", 0)
+    first = StepRecord(0, 0.0, 1, 0, "start", "one", [0, 1], 0, 1, 2, "bits")
     second = first._replace(step=2, parent_lineage="one", lineage="two", global_indices=[2, 3], epoch_size=4)
     assert verify([first, first._replace(lineage="diverged"), second]).startswith(
         "Verified 2 steps (1 more were rolled back)"

@@ -333,7 +333,7 @@ class FaultTests:
         """Kill and start machines at random. The first machine keeps running, to reveal any memory leak."""
         rng = random.Random(1)
         events = 0
-        memory = list[tuple[int, int]]()
+        memory = list[list[int]]()  # of the member and its peer, after each event
         with self._harness() as harness:
             harness.start(0)
             harness.wait_for_steps(1, 0)
@@ -347,8 +347,8 @@ class FaultTests:
                 else:
                     harness.start(host)
                 events += 1
-                last = harness.steps_of(0)[-1]
-                memory.append((last.rss_bytes, psutil.Process(harness.peer_pid(0)).memory_info().rss))
+                pids = harness.running[0].pid, harness.peer_pid(0)
+                memory.append([psutil.Process(pid).memory_info().rss for pid in pids])
             harness.start(*(set(harness.hosts) - harness.running.keys()))
             harness.wait_for_steps(2, 0)
             print(

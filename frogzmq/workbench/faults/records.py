@@ -48,7 +48,6 @@ class StepRecord(NamedTuple):
     """A completed step on one member."""
 
     host: int
-    pid: int
     # When the step's result was available. All machines in a lab share one monotonic clock.
     finished_at: float
     step: int  # Starts at 1.
@@ -60,7 +59,6 @@ class StepRecord(NamedTuple):
     local_batch_size: int
     members: int  # The number of participants, or 0 if the step was replayed while catching up.
     parameter_hash: str
-    rss_bytes: int
 
 
 def history(records: Sequence[StepRecord]) -> list[StepRecord]:

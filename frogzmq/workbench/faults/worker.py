@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from array import array
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -91,7 +89,6 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
         if indices:
             record = StepRecord(
                 host,
-                os.getpid(),
                 finished_at,
                 team.step + 1,
                 team.epoch,
@@ -102,7 +99,6 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
                 len(x),
                 len(team.local_batch_sizes),
                 workloads.example_module().parameter_hash(model),
-                psutil.Process().memory_info().rss,
             )
             report("turn", record)
     with torch.no_grad():
