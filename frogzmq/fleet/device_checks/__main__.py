@@ -9,7 +9,6 @@ from __future__ import annotations
 import faulthandler
 import os
 import sys
-import threading
 import time
 import traceback
 from contextlib import nullcontext
@@ -25,7 +24,7 @@ from frogzmq.backend.tensors.accelerator import (
     describe_device,
     is_accelerator,
 )
-from frogzmq.base.platform import processes
+from frogzmq.base.platform.children import ExitWatch
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.client import Client
 from frogzmq.fleet.device_checks.backend import check_collectives, check_ddp
@@ -114,14 +113,8 @@ def run_check(rank: Rank, name: str) -> bool:
     return False
 
 
-def _exit_with_parent(pid: int) -> None:
-    while processes.is_alive(pid):
-        time.sleep(1)
-    os._exit(1)
-
-
 def main(parent: str, directory: str, number: str, name: str) -> None:
-    threading.Thread(target=_exit_with_parent, args=[int(parent)], daemon=True).start()
+    ExitWatch(int(parent), lambda: os._exit(1), "parent watch")
     faulthandler.enable(all_threads=False)
     torch.set_num_threads(1)
     frogzmq.register()
