@@ -25,6 +25,7 @@ from frogzmq.base.platform.processes import descendants_of
 from frogzmq.cli.monitor.tokens import Tokens
 from frogzmq.cli.monitor.web import serve
 from frogzmq.workbench.bench.launch import Ranks
+from frogzmq.workbench.bench.probes import query_peer
 from frogzmq.workbench.bench.spec import RankLayout
 
 TOKEN = "benchmark"
@@ -113,7 +114,7 @@ def run_intervals(page: Page, pairs: int, pause: float) -> dict[bool, list[Measu
             if time.monotonic() > deadline:
                 sys.exit(f"looking: The job did not start within {START_TIMEOUT_S:g} s.")
             time.sleep(SETTLE_S)
-        peers = [view.pid for _, view in ranks.peers()]
+        peers = [status.pid for status in map(query_peer, ranks.runtime_dirs) if status]
         for live in [True, False] * (1 + pairs):
             with live_dashboard(page, ranks.runtime_dirs[0], port) if live else nullcontext([]) as server:
                 pids = {"both peers": peers, "peek --web": server, "browser": process_tree(browser[0])}

@@ -42,8 +42,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from frogzmq.workbench.campaign.systems import WorkloadName
 from frogzmq.workbench.faults.main import SLEEP_PER_SAMPLE_S
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab, interrupt_on_signals
+from frogzmq.workbench.lab.lab import INTERFACE_NAME, Lab
 from frogzmq.workbench.lab.layout import load_layout
+from frogzmq.workbench.processes import interrupt_on_signals
 
 if TYPE_CHECKING:
     from torch.nn import Module

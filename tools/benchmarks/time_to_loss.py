@@ -22,10 +22,11 @@ from typing import Any, NamedTuple
 
 from finetune_bench import RESULT
 
-from frogzmq.workbench.lab.lab import Lab, interrupt_on_signals
+from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.pairing import pair_machines
 from frogzmq.workbench.lab.run import run
+from frogzmq.workbench.processes import interrupt_on_signals
 
 METHODS = ("exact", "8-bit", "4-bit", "diloco")
 MACHINES_PER_SITE = 3

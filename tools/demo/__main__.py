@@ -31,9 +31,9 @@ from demo_machines import NAMES, TIMEOUT_S, DemoError, Machines, die_with_parent
 from demo_sandbox import sandbox_lab, unavailable_reason
 
 from frogzmq.errors import FrogError
-from frogzmq.workbench.lab.lab import interrupt_on_signals
 from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.sandbox import sandboxed
+from frogzmq.workbench.processes import interrupt_on_signals
 
 LAYOUT = str(Path(__file__).resolve().parents[2] / "peers" / "labs" / "homes.toml")
 KILLED, JOINING = 1, 3  # machine numbers
