@@ -300,16 +300,10 @@ def show_in_sandbox() -> int:
                     process.wait(CLEANUP_TIMEOUT_S)
 
 
-def interrupt_once(*_: object) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl-C must not cut the cleanup short
-    raise KeyboardInterrupt
-
-
 def main() -> int:
     """Run the demo, and return the exit code."""
     args = parse()
     interrupt_on_signals()
-    signal.signal(signal.SIGINT, interrupt_once)
     for name in [name for name in os.environ if name.startswith(("FROGZMQ_", "TORCHELASTIC_"))]:
         del os.environ[name]  # these could lead to the user's own peer or job
     os.environ["OMP_NUM_THREADS"] = "1"

@@ -21,9 +21,8 @@ def arena_bytes(directories: Iterable[str]) -> int:
         for path in Path(directory).glob("arena.*"):
             with suppress(OSError):  # The peer has just removed it.
                 info = path.stat()
-                total += (
-                    info.st_blocks * 512 if hasattr(info, "st_blocks") else info.st_size
-                )  # not on Windows
+                has_blocks = hasattr(info, "st_blocks")  # not on Windows
+                total += info.st_blocks * 512 if has_blocks else info.st_size
     return total
 
 
