@@ -26,7 +26,10 @@ from frogzmq.fleet.install.installation import Installation, describe, find_inst
 
 _MARKER = "created-by-frogzmq"  # in a new environment, once that is complete
 _INTERPRETER = r"^(/.*?/python[\d.]*) "
-_DAEMONS = (r".*frogzmq (worker|service run --worker)", r".*frogzmq(\.daemon$| peer| service run)")
+_DAEMONS = (
+    r".*frogzmq (worker|service run --worker)",
+    r".*frogzmq((\.fabric)?\.daemon$| peer| service run)",  # 0.13.0 has no package `fabric`
+)
 
 
 def main() -> None:

@@ -10,7 +10,7 @@ import pytest
 from support.installation.upgrades import contents
 from support.installation.wheelhouse import ROOT
 
-from frogzmq.fleet.install import bundle
+from frogzmq.fleet.install import bootstrap, bundle
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -147,3 +147,11 @@ def test_machines_that_share_an_environment_install_once(run):
 def test_what_would_break_is_refused(run, tmp_path, package, message):
     assert message in run("new.stage({}); new.apply()", package)
     assert [path.name for path in tmp_path.glob("env/lib/*/site-packages/dep-*")] == ["dep-1.dist-info"]
+
+
+@pytest.mark.parametrize("program", ["frogzmq.fabric.daemon", "frogzmq.daemon", "frogzmq peer"])
+def test_the_interpreter_of_a_running_peer_is_found(tmp_path, monkeypatch, program):
+    python = tmp_path / "python3"
+    python.touch()
+    monkeypatch.setattr(bootstrap, "run", lambda *_: f"-bash\n{python} -P -m {program}\n")
+    assert bootstrap._interpreter_of_daemons() == str(python)
