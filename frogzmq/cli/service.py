@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +17,7 @@ from frogzmq.base.platform.files import current_user, make_private_dir
 from frogzmq.base.platform.shell import quote
 from frogzmq.cli import worker as worker_commands
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.client.peer_query import PeerQuery
 from frogzmq.fabric.config import (
     SOCKET_NAME,
@@ -37,6 +39,7 @@ from frogzmq.fleet.install import service_hosts, systemd
 from frogzmq.fleet.install.login_shell import worker_variables
 from frogzmq.fleet.install.service_hosts import ServiceHosts
 from frogzmq.fleet.install.systemd import UNIT_NAME, WORKER_UNIT_NAME, short_name, systemctl, unit_path
+from frogzmq.fleet.remote.worker.lock import exclusive
 from frogzmq.fleet.remote.worker.settings import Policy, describe_allowed, worker_dir
 
 # How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
@@ -339,14 +342,7 @@ def _start() -> None:
             if peer.stop_if_idle():
                 print(f"Stopped the idle peer that was running (pid {other_pid}).")
     systemctl("start", UNIT_NAME)
-    deadline = time.monotonic() + systemd.START_TIMEOUT_S
-    while (pid := _peer_pid(_directory())) is None:
-        if systemd.has_exited() or time.monotonic() >= deadline:
-            raise PeerUnreachable(
-                f"The service is installed, but no peer has started in {directory}. systemd keeps retrying; "
-                f"`journalctl --user -u frogzmq-peer` shows the log.\n{systemd.status()}"
-            )
-        time.sleep(POLL_INTERVAL_S)
+    pid = _wait_for_start(UNIT_NAME, _peer_pid)
     if pid == systemd.main_pid():
         print(f"The peer is running (pid {pid}). Its log: journalctl --user -u frogzmq-peer")
     else:
@@ -354,6 +350,20 @@ def _start() -> None:
             f"Another peer (pid {pid}) is running, and jobs may be using it. The service takes over when it "
             f"exits. If it does not exit with its jobs, stop it then: kill {pid}"
         )
+
+
+def _wait_for_start(unit: str, query: Callable[[Path], object]) -> object:
+    """Return the first answer of ``query`` for the runtime directory. Raise if the unit fails first."""
+    deadline = time.monotonic() + systemd.START_TIMEOUT_S
+    while (answer := query(_directory())) is None:
+        if systemd.has_exited(unit) or time.monotonic() >= deadline:
+            name = short_name(unit)
+            raise PeerUnreachable(
+                f"{name} is installed, but has not started in {_directory()}. systemd keeps retrying; "
+                f"`journalctl --user -u {name}` shows the log.\n{systemd.status(unit)}"
+            )
+        time.sleep(POLL_INTERVAL_S)
+    return answer
 
 
 def _directory() -> Path:
@@ -386,6 +396,8 @@ def _peer_pid(directory: Path) -> int | None:
 # -------------------------------------------------------------------------------- the running worker
 def _run_worker() -> None:
     """Run the worker. It waits for the peer's service, whose place a peer that it started would take."""
+    from frogzmq.fleet.remote.worker.main import WorkerProcess
+
     deadline = time.monotonic() + systemd.START_TIMEOUT_S
     while _peer_pid(_directory()) is None:
         if time.monotonic() >= deadline:
@@ -393,7 +405,8 @@ def _run_worker() -> None:
                 f"No peer has started in {_directory()}. `journalctl --user -u frogzmq-peer` shows why."
             )
         time.sleep(POLL_INTERVAL_S)
-    worker_commands.serve_under_service_manager(_directory())
+    with exclusive(state_dir(_directory())), RemoteCalls(_directory(), persistent=True) as calls:
+        WorkerProcess(calls, dict(environment()), starts_peer=False).run()
 
 
 def _start_with_worker() -> None:
@@ -413,14 +426,7 @@ def _start_with_worker() -> None:
     if other_is_running:
         print("Another worker is running, probably in a terminal. The service takes over when it exits.")
         return
-    deadline = time.monotonic() + systemd.START_TIMEOUT_S
-    while worker_commands.query_status(_directory()) is None:
-        if systemd.has_exited(WORKER_UNIT_NAME) or time.monotonic() >= deadline:
-            raise PeerUnreachable(
-                "The worker's service is installed, but has not started. systemd keeps retrying; "
-                f"`journalctl --user -u frogzmq-worker` shows the log.\n{systemd.status(WORKER_UNIT_NAME)}"
-            )
-        time.sleep(POLL_INTERVAL_S)
+    _wait_for_start(WORKER_UNIT_NAME, worker_commands.query_status)
     allowed = describe_allowed(Policy(state_dir(_directory()), "").settings)
     print(
         f"The worker is running (pid {systemd.main_pid(WORKER_UNIT_NAME)}). Its log: journalctl --user -u "

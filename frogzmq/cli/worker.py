@@ -283,14 +283,6 @@ def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerS
     return settings
 
 
-def serve_under_service_manager(directory: Path) -> None:
-    """Run the worker beside a peer that a service manager restarts."""
-    from frogzmq.fleet.remote.worker.main import WorkerProcess
-
-    with exclusive(state_dir(directory)), RemoteCalls(directory, persistent=True) as calls:
-        WorkerProcess(calls, dict(environment()), starts_peer=False).run()
-
-
 # The upgrades of other releases import this function, so its module and name must not change.
 def query_status(directory: Path) -> WorkerStatus | None:
     """Ask this machine's worker for its status. Returns None if it is not running."""

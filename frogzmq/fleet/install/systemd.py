@@ -178,12 +178,12 @@ def main_pid(unit: str = UNIT_NAME) -> int:
     return int(text) if text.isdigit() else 0
 
 
-def has_exited(unit: str = UNIT_NAME) -> bool:
+def has_exited(unit: str) -> bool:
     """Whether the service has exited, including if it is about to be restarted."""
     return _property("SubState", unit).startswith(("auto-restart", "failed", "dead"))
 
 
-def status(unit: str = UNIT_NAME) -> str:
+def status(unit: str) -> str:
     """Return the state of the service and the end of its log."""
     return _run("systemctl", "--user", "status", "--no-pager", "--full", unit, check=False)
 
