@@ -310,18 +310,17 @@ def _set_up_lingering(enable: bool) -> None:
     """Enable lingering if requested, and warn if it is off. It lets user services run without a login."""
     if systemd.is_lingering():
         return
-    problem = "Lingering is off"
     if enable:
         try:
             systemd.enable_lingering()
         except FrogError as error:
-            problem = f"Could not enable lingering ({error})"
+            print_note(f"frogzmq: {error}")
         else:
             print("Enabled lingering: the peer starts at boot and keeps running after you log out.")
             return
     print_note(
-        f"frogzmq: warning: {problem}, so the peer runs only while you are logged in. To keep it running: "
-        f"sudo loginctl enable-linger {quote(current_user())}"
+        "frogzmq: warning: Lingering is off, so the peer runs only while you are logged in. To keep it "
+        f"running: sudo loginctl enable-linger {quote(current_user())}"
     )
 
 

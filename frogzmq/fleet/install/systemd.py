@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
+import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from frogzmq.base.files import explain_os_errors
 from frogzmq.base.platform.files import current_user
 from frogzmq.base.platform.shell import shell_command
 from frogzmq.errors import ConfigError, DeadlineExceeded
 from frogzmq.fabric.config import xdg_dir
 from frogzmq.fabric.runtime.process import USER_UNIT
+from frogzmq.fleet.install.installation import run
 
 UNIT_NAME = USER_UNIT
 WORKER_UNIT_NAME = "frogzmq-worker.service"
@@ -152,16 +154,17 @@ def _quote(word: str) -> str:
 
 def unavailable_reason() -> str:
     """Why this user's systemd instance cannot be used, and what to do. Empty if it can be used."""
+    if shutil.which("systemctl") is None:
+        return (
+            "This machine has no systemd (systemctl was not found). Run `frogzmq peer` under the service "
+            "manager that it has, or in tmux."
+        )
     try:
         main_pid()
     except ConfigError as error:
-        if isinstance(error.__cause__, FileNotFoundError):
-            return (
-                "This machine has no systemd (systemctl was not found). Run `frogzmq peer` under the service "
-                "manager that it has, or in tmux."
-            )
+        cause = " ".join(str(error).split()).rstrip(".")
         return (
-            f"Cannot reach this user's systemd instance: {error}. Log in directly (ssh or console, not su or "
+            f"Cannot reach this user's systemd instance: {cause}. Log in directly (ssh or console, not su or "
             "sudo) and try again. If systemd does not run here, as in most containers, run `frogzmq peer`."
         )
     return ""
@@ -206,24 +209,5 @@ def enable_lingering() -> None:
 
 
 def _run(*command: str, check: bool = True) -> str:
-    shown = shell_command(command)
-    try:
-        done = subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=COMMAND_TIMEOUT_S,
-            check=False,
-        )
-    except OSError as error:
-        raise ConfigError(f"cannot run {command[0]}: {error.strerror}") from error
-    except subprocess.TimeoutExpired:
-        raise DeadlineExceeded(
-            f"`{shown}` did not finish in {COMMAND_TIMEOUT_S:g} s. Check `systemctl --user status`."
-        ) from None
-    if check and done.returncode:
-        detail = " ".join(done.stderr.split()).rstrip(".") or f"exit code {done.returncode}"
-        raise ConfigError(f"`{shown}` failed: {detail}")
-    return done.stdout.strip()
+    with explain_os_errors(f"Cannot run {command[0]}", Path(command[0])):
+        return run(command, f"`{shell_command(command)}` failed.", COMMAND_TIMEOUT_S, check=check).strip()
