@@ -9,8 +9,9 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from blake3 import blake3
@@ -30,8 +31,7 @@ class Build:
         self._protocol = _protocol(package)
         self._digests = _digests(package) if self._metadata else {}
         self._scan_at = 0.0
-        self._scanned: object = None  # the versions of the files at the latest scan
-        self._compared: object = None  # and when they were last read
+        self._scanned: dict[Path, bytes] | None = None  # the digests at the latest scan
         self._files_differ = False
 
     def use_copy(self, root: Path) -> Path | None:
@@ -55,14 +55,10 @@ class Build:
         """Return whether another build is installed. Call this regularly."""
         if self._metadata and now >= self._scan_at:
             self._scan_at = now + SCAN_INTERVAL_S
-            versions = _versions(self._package)
-            is_settled = versions == self._scanned  # otherwise pip may be putting the same files back
-            if is_settled and versions != self._compared:
-                digests = _digests(self._package)
-                if _versions(self._package) == versions:  # pip has not started meanwhile
-                    self._files_differ = digests != self._digests
-                    self._compared = versions
-            self._scanned = versions
+            digests = _digests(self._package)
+            if digests == self._scanned:  # otherwise pip may be putting the same files back
+                self._files_differ = digests != self._digests
+            self._scanned = digests
         return self._files_differ or _protocol(self._package) not in (None, self._protocol)
 
 
@@ -85,22 +81,20 @@ def _redirect_imports(package: Path, root: Path) -> None:
                 module.__path__[:] = [os.fspath(file.parent)]
 
 
-def _files(package: Path) -> Iterator[Path]:
-    for parent, directories, names in os.walk(package):
-        directories[:] = [name for name in directories if name != "__pycache__"]
-        yield from map(Path(parent).joinpath, names)
-
-
-def _versions(package: Path) -> dict[Path, object]:
-    return {path: file_version(path) for path in _files(package)}
-
-
 def _digests(package: Path) -> dict[Path, bytes]:
     digests = {}
-    for path in _files(package):
-        with suppress(OSError):
-            digests[path.relative_to(package)] = blake3(path.read_bytes()).digest()
+    for parent, directories, names in os.walk(package):
+        directories[:] = [name for name in directories if name != "__pycache__"]
+        for path in map(Path(parent).joinpath, names):
+            with suppress(OSError):
+                digests[path.relative_to(package)] = _digest(path, file_version(path))
     return digests
+
+
+@lru_cache(maxsize=4096)
+def _digest(path: Path, version: object) -> bytes:
+    """Hash a file. It is read again only if its ``version`` has changed."""
+    return blake3(path.read_bytes()).digest()
 
 
 def _protocol(package: Path) -> int | None:
