@@ -30,24 +30,15 @@ class Hours:
 
     def contains(self, moment: datetime) -> bool:
         """Whether the wall-clock time of ``moment`` is in one of the ranges."""
-        return self._contains_minute(moment.hour * 60 + moment.minute)
-
-    def next_change(self, moment: datetime) -> datetime:
-        """Return the first wall-clock time after ``moment`` at which ``contains`` changes.
-
-        If the ranges cover the whole day, it never changes, and the result is one day after ``moment``.
-        """
-        now = moment.hour * 60 + moment.minute
-        inside = self._contains_minute(now)
-        for minutes in range(1, MINUTES_PER_DAY):
-            if self._contains_minute((now + minutes) % MINUTES_PER_DAY) != inside:
-                return moment.replace(second=0, microsecond=0) + timedelta(minutes=minutes)
-        return moment + timedelta(days=1)
-
-    def _contains_minute(self, minute: int) -> bool:
+        minute = moment.hour * 60 + moment.minute
         return any(
             start <= minute < end if start < end else not end <= minute < start for start, end in self.ranges
         )
+
+    def next_start(self, moment: datetime) -> datetime:
+        """Return when the next range starts, to the minute."""
+        minute = moment.hour * 60 + moment.minute
+        return moment + timedelta(minutes=min((start - minute) % MINUTES_PER_DAY for start, _ in self.ranges))
 
     def __str__(self) -> str:
         return ",".join("-".join(f"{m // 60:02}:{m % 60:02}" for m in bounds) for bounds in self.ranges)

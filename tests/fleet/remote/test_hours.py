@@ -11,23 +11,24 @@ from frogzmq.fleet.remote.hours import Hours
 
 
 @pytest.mark.parametrize(
-    ("text", "now", "inside", "change"),
+    ("text", "now", "paused_until"),
     [
-        ("19:00-07:00", "01 18:59:59", False, "01 19:00:00"),
-        ("19:00-07:00", "01 19:00:00", True, "02 07:00:00"),
-        ("19:00-07:00", "01 06:59:30", True, "01 07:00:00"),
-        ("19:00-07:00", "01 07:00:00", False, "01 19:00:00"),
-        ("12:00-13:30,19:00-07:00", "01 08:00:00", False, "01 12:00:00"),
-        ("12:00-13:30,19:00-07:00", "01 13:30:00", False, "01 19:00:00"),
-        ("20:00-24:00,00:00-03:00,02:00-05:00", "01 21:00:00", True, "02 05:00:00"),
-        ("22:00-00:00", "01 23:59:00", True, "02 00:00:00"),
-        ("00:00-24:00", "01 23:59:00", True, "02 23:59:00"),
+        ("19:00-07:00", "18:59:59", "19:00"),
+        ("19:00-07:00", "19:00:00", None),
+        ("19:00-07:00", "06:59:30", None),
+        ("19:00-07:00", "07:00:00", "19:00"),
+        ("09:00-17:00", "17:00:00", "09:00"),
+        ("12:00-13:30,19:00-07:00", "08:00:00", "12:00"),
+        ("12:00-13:30,19:00-07:00", "13:30:00", "19:00"),
+        ("20:00-24:00,00:00-03:00,02:00-05:00", "21:00:00", None),
+        ("20:00-24:00,00:00-03:00,02:00-05:00", "05:00:00", "20:00"),
+        ("22:00-00:00", "23:59:00", None),
+        ("00:00-24:00", "23:59:00", None),
     ],
 )
-def test_contains_and_next_change(text: str, now: str, inside: bool, change: str) -> None:
-    hours, moment = Hours.parse(text), datetime.fromisoformat(f"2026-03-{now}")
-    assert hours.contains(moment) == inside
-    assert hours.next_change(moment) == datetime.fromisoformat(f"2026-03-{change}")
+def test_a_pause_lasts_until_the_next_range(text: str, now: str, paused_until: str | None) -> None:
+    hours, moment = Hours.parse(text), datetime.fromisoformat(f"2026-03-01 {now}")
+    assert paused_until == (None if hours.contains(moment) else f"{hours.next_start(moment):%H:%M}")
     assert str(hours) == text
 
 

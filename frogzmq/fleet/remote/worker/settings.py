@@ -65,9 +65,7 @@ class WorkerSettings(BaseModel):
         if self.paused:
             return "The worker is paused until its owner runs `frogzmq worker resume`."
         if self.hours and not (hours := Hours.parse(self.hours)).contains(now):
-            return (
-                f"The worker is paused until {hours.next_change(now):%H:%M}, because its hours are {hours}."
-            )
+            return f"The worker is paused until {hours.next_start(now):%H:%M}, because its hours are {hours}."
         return ""
 
 
