@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 
 from pydantic import BaseModel
 
-from frogzmq.base.files import expand_path, explain_os_errors, read_json
+from frogzmq.base.files import expand_path, explain_os_errors
 from frogzmq.base.platform.files import create_link, home_dir, remove
 from frogzmq.base.stored import StoredFormat
 from frogzmq.errors import ConfigError
@@ -45,7 +45,6 @@ _OTHER_FORMAT = re.compile(
 )
 _VARIANT = re.compile(r"\.(fp16|bf16|fp32|non_ema)(?=[.-])")
 _SHARD = re.compile(r"(.*)-\d+-of-(\d+)(\.\w+)")
-_TOKENIZER = re.compile(r"(.*/)?(tokenizer.*|vocab\.\w+|.*\.model)")
 
 
 @dataclass(frozen=True)
@@ -124,7 +123,7 @@ def locate(name: str, env: Mapping[str, str], log: Callable[[str], None] | None 
         _write_check(root, _cached(root, revision)[0], check)
         commit, files = _cached(root, revision)
     if not is_complete:
-        log(_incompleteness(repository, root / "snapshots" / commit, files, check))
+        log(_incompleteness(repository, files, check))
     if not files:
         raise ConfigError(f"The model {repository} has no files in {root}. Check the spelling of its name.")
     # .no_exist records the optional files that the model lacks, which saves requests if the job is online.
@@ -178,13 +177,10 @@ def _write_check(root: Path, commit: str, check: _Check) -> None:
         _CHECK.write(root / _CHECKS / f"{commit}.json", check)
 
 
-def _incompleteness(repository: str, snapshot: Path, files: list[str], check: _Check) -> str:
-    missing = ", ".join(sorted(set(check.files) - set(files)))
-    if not missing and _lacks_tokenizer(snapshot, files):
-        missing = "a tokenizer"
-    state = (
-        f"lacks {missing}" if missing else "may lack files that were never loaded here, such as a processor"
-    )
+def _incompleteness(repository: str, files: list[str], check: _Check) -> str:
+    state = "may lack files that were never loaded here, such as a tokenizer or a processor"
+    if missing := set(check.files) - set(files):
+        state = f"lacks {', '.join(sorted(missing))}"
     return (
         f"warning: The cached copy of {repository} is shipped as it is, and {state}. It cannot be completed "
         f"from the Hub: {check.error}"
@@ -218,14 +214,6 @@ def _has_weights(files: list[str]) -> bool:
     weights = [file for file in files if _is_torch_weights(file) or _OTHER_FORMAT.fullmatch(file)]
     shards = [(match[1], int(match[2]), match[3]) for file in weights if (match := _SHARD.fullmatch(file))]
     return bool(weights) and all(shards.count(shard) >= shard[1] for shard in set(shards))
-
-
-def _lacks_tokenizer(snapshot: Path, files: list[str]) -> bool:
-    """Whether this is a language model of which only the weights were ever loaded."""
-    if "config.json" not in files or any(map(_TOKENIZER.fullmatch, files)):
-        return False
-    config = read_json(snapshot / "config.json", "model configuration")
-    return isinstance(config, dict) and "vocab_size" in config
 
 
 def _download(

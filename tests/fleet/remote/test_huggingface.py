@@ -26,7 +26,7 @@ def cache_model(cache: Path, name: str, files: list[str], commit: str = COMMIT, 
     (root / "refs" / ref).write_text(commit)
     for file in files:
         blob, path = root / "blobs" / f"{commit}{file.replace('/', '-')}", root / "snapshots" / commit / file
-        blob.write_text(f'{{"vocab_size": 1, "origin": "{name} {commit[0]}"}}')
+        blob.write_text(f'{{"origin": "{name} {commit[0]}"}}')
         path.parent.mkdir(parents=True, exist_ok=True)
         path.unlink(missing_ok=True)
         path.symlink_to(os.path.relpath(blob, path.parent))
@@ -137,7 +137,7 @@ def test_without_the_hub_the_cached_files_are_shipped_with_a_warning(
     answer.set()
     fake_hub(monkeypatch, MODEL)
     assert snapshot(huggingface.locate("tiny", env, warnings.append)) == MODEL[:2]  # the Hub is not asked
-    assert ["lacks a tokenizer" in text and "no answer" in text for text in warnings] == [True, True]
+    assert ["such as a tokenizer" in text and "no answer" in text for text in warnings] == [True, True]
     monkeypatch.setattr(huggingface, "RETRY_AFTER_S", 0)
     assert snapshot(huggingface.locate("tiny", env)) == MODEL
 
