@@ -7,7 +7,6 @@ each that the other has the invitation.
 
 from __future__ import annotations
 
-import base64
 import secrets
 import struct
 import time
@@ -19,7 +18,7 @@ from frogzmq.base.files import decode, explain_os_errors, write_atomic
 from frogzmq.base.platform import files
 from frogzmq.base.platform.shell import quote
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.keys.keys import CHECKSUM_BYTES, TOKEN_PREFIX, KeyPair, checksum_of, derive_key_pair
+from frogzmq.fabric.keys.keys import KeyPair, decode_word, derive_key_pair, encode_word
 
 INVITATION_PREFIX = "frogenroll-"
 CREATE_ADVICE = (
@@ -54,8 +53,7 @@ class Invitation(NamedTuple):
         return derive_key_pair(_BODY.pack(_VERSION, *self), "frogzmq 2026 v1 reusable invitation")
 
     def encode(self) -> str:
-        body = _BODY.pack(_VERSION, *self)
-        return INVITATION_PREFIX + base64.urlsafe_b64encode(body + checksum_of(body)).decode()
+        return encode_word(INVITATION_PREFIX, _BODY.pack(_VERSION, *self))
 
 
 def make_invitation(expires_at: float) -> Invitation:
@@ -64,15 +62,8 @@ def make_invitation(expires_at: float) -> Invitation:
 
 def parse_invitation(text: str, source: str) -> Invitation:
     """Decode an invitation. A ``ConfigError`` names ``source``, and never quotes the text."""
-    word = "".join(text.split()).strip("'\"")
-    if word.startswith(TOKEN_PREFIX):
-        raise ConfigError(f"{source} holds a single-use token, not a reusable invitation. {CREATE_ADVICE}")
-    try:
-        raw = base64.urlsafe_b64decode(word.removeprefix(INVITATION_PREFIX))
-    except ValueError:
-        raw = b""
-    body = raw[:-CHECKSUM_BYTES]
-    if len(body) != _BODY.size or body[0] != _VERSION or raw[-CHECKSUM_BYTES:] != checksum_of(body):
+    body = decode_word(INVITATION_PREFIX, text)
+    if len(body) != _BODY.size or body[0] != _VERSION:
         raise ConfigError(
             f"{source} does not hold a complete reusable invitation, which is one word that starts with "
             f"{INVITATION_PREFIX!r}. {CREATE_ADVICE}"

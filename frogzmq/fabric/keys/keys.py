@@ -36,7 +36,7 @@ MAX_ENDPOINTS = 6
 TOKEN_PREFIX = "frog-"
 _TOKEN_VERSION = 1
 _SECRET_BYTES = 16
-CHECKSUM_BYTES = 3
+_CHECKSUM_BYTES = 3
 _PORT = struct.Struct("<H")
 _ENDPOINT = re.compile(r"tcp://(\[?)([^\[\]\s]+)\]?:(\d+)")
 
@@ -199,25 +199,16 @@ def write_token(token: Token) -> str:
     # The body has 1 version byte, the 32-byte public key, the secret and the endpoints.
     body = bytes((_TOKEN_VERSION,)) + z85.decode(token.key) + token.secret
     body += b"".join(_encode_endpoint(endpoint) for endpoint in token.endpoints)
-    return TOKEN_PREFIX + base64.urlsafe_b64encode(body + checksum_of(body)).decode().rstrip("=")
+    return encode_word(TOKEN_PREFIX, body)
 
 
 def read_token(text: str) -> Token:
     """Parse a pasted token. Raises ``ConfigError`` if it is invalid or incomplete."""
     from zmq.utils import z85
 
-    # Tolerate surrounding quotes, a leading `frogzmq join`, and line breaks added by mail and chat programs.
-    leading_text, prefix, data = "".join(text.split()).partition(TOKEN_PREFIX)
-    data = data.rstrip("'\"`>.,")
-    try:
-        raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
-    except ValueError:
-        raw = b""
-    body = raw[:-CHECKSUM_BYTES]
-    checksum = raw[-CHECKSUM_BYTES:]
-    has_valid_start = prefix and leading_text.strip("'\"`<") in ("", "frogzmqjoin")
+    body = decode_word(TOKEN_PREFIX, text)
     # The first 33 bytes of the body are the version byte and the 32-byte public key.
-    if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != checksum_of(body):
+    if len(body) < 33 + _SECRET_BYTES:
         raise ConfigError(
             "This is not a complete invite token. A token is one long word that starts with "
             f"{TOKEN_PREFIX!r}. Copy it again from the output of `frogzmq invite`."
@@ -232,8 +223,21 @@ def read_token(text: str) -> Token:
     return Token(key, rest[:_SECRET_BYTES], _decode_endpoints(rest[_SECRET_BYTES:]))
 
 
-def checksum_of(body: bytes) -> bytes:
-    return blake3(body).digest(CHECKSUM_BYTES)
+def encode_word(prefix: str, body: bytes) -> str:
+    """Return a word that users can paste: ``prefix``, and ``body`` with a checksum in URL-safe Base64."""
+    checksum = blake3(body).digest(_CHECKSUM_BYTES)
+    return prefix + base64.urlsafe_b64encode(body + checksum).decode().rstrip("=")
+
+
+def decode_word(prefix: str, text: str) -> bytes:
+    """Return the body of a pasted word, or no bytes if that is invalid or incomplete."""
+    # Tolerate surrounding quotes, a leading `frogzmq join`, and line breaks added by mail and chat programs.
+    word = "".join(text.split()).strip("'\"`<>.,").removeprefix("frogzmqjoin").lstrip("'\"`<")
+    try:
+        body = base64.urlsafe_b64decode(word.removeprefix(prefix) + "==")[:-_CHECKSUM_BYTES]
+    except ValueError:
+        return b""
+    return body if encode_word(prefix, body) == word else b""
 
 
 def _encode_endpoint(endpoint: str) -> bytes:

@@ -142,7 +142,7 @@ def test_invite_keeps_other_files_and_needs_a_future_expiry(tmp_path):
 
 def test_the_two_kinds_of_invitation_are_distinguished(tmp_path):
     token = write_token(make_token(load_or_create(tmp_path).public, []))
-    with pytest.raises(ConfigError, match="single-use token"):
+    with pytest.raises(ConfigError, match="starts with 'frogenroll-'.*invite --reusable"):
         enrollment_request({"FROGZMQ_INVITATION": token} | HOSTS)
     assert "does not pair machines" in frogzmq(tmp_path, "join", VALID.encode(), code=2)
     assert "needs --reusable" in frogzmq(tmp_path, "invite", "--output", "file", code=2)
