@@ -11,7 +11,7 @@ import typer
 
 from frogzmq.base.files import disk_of
 from frogzmq.base.text import format_bytes
-from frogzmq.errors import ConfigError, ServiceUnavailable, VersionMismatch
+from frogzmq.errors import ConfigError, ServiceUnavailable
 from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.client.machines import NamedMachine, find_allowable, find_machine, read_machines
 from frogzmq.fabric.config import environment, locate_runtime_dir, state_dir
@@ -181,14 +181,10 @@ def status() -> None:
     directory = locate_runtime_dir()[0]
     state = state_dir(directory)
     settings = Policy(state, "").settings
-    try:
-        report = query_status(directory)
-    except VersionMismatch:
-        if not has_worker_with_other_protocol(state):
-            raise
-        report = None
+    has_other_protocol = has_worker_with_other_protocol(state)
+    report = None if has_other_protocol else query_status(directory)
     running = "is not running. Start it with `frogzmq worker`." if report is None else "is running."
-    if report is None and has_worker_with_other_protocol(state):
+    if has_other_protocol:
         print(OTHER_PROTOCOL_TEXT)
     else:
         print(f"The worker's process {running} {settings.unavailable(datetime.now())}".strip())
