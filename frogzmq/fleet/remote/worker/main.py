@@ -72,7 +72,7 @@ class WorkerProcess:
             self._resources, self._changed, self._tasks.put, self._announce, self._ask_now.set
         )
         self._worker = Worker(directory, keys, self._policy, context)
-        self._poll_thread = PollThread(self._worker, self._ask_now, lambda: self._calls.directory)
+        self._poll_thread = PollThread(self._worker, self._ask_now)
 
     def _copy_build(self, root: Path) -> Path | None:
         try:

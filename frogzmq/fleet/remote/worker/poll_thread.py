@@ -5,10 +5,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 
 from frogzmq.base.types import PeerId
 from frogzmq.errors import FrogError, ServiceUnavailable
@@ -36,12 +34,11 @@ class PollThread:
         channel: None while the worker is not connected to its peer.
     """
 
-    def __init__(self, worker: Worker, wakeup: threading.Event, runtime_dir: Callable[[], Path]) -> None:
+    def __init__(self, worker: Worker, wakeup: threading.Event) -> None:
         self.channel: WorkerChannel | None = None
         self._worker = worker
         self._poller = Poller(worker)
         self._wakeup = wakeup
-        self._runtime_dir = runtime_dir
         self._schedule = PollSchedule()
         self._closed = False
         self._pool = ThreadPoolExecutor(MAX_POLLED, "frogzmq-poll")
@@ -66,11 +63,11 @@ class PollThread:
 
     def _poll(self, channel: WorkerChannel) -> None:
         asked_at = time.monotonic()
-        snapshot = None
+        directory, snapshot = self._worker.context.resources.runtime_dir, None
         with suppress(FrogError):
-            snapshot = read_snapshot(self._runtime_dir())
+            snapshot = read_snapshot(directory)
             self._note_links(snapshot)
-        known = list_machines(self._runtime_dir(), snapshot)
+        known = list_machines(directory, snapshot)
         known = [machine for machine in known if machine.status.authorized_by not in JOB_SOURCES]
         machines = {machine.peer: machine for machine in known if not machine.is_local}
         connected = [peer for peer, machine in machines.items() if machine.connected and machine.key]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from pathlib import Path
 from posixpath import dirname
@@ -19,13 +19,12 @@ from frogzmq.integrations.programs.output_sync.returned import record_returned
 
 
 class SyncedOutput:
-    """The synchronized snapshot of the job in ``job_dir``. ``note`` adds a line to its log."""
+    """The synchronized snapshot of the job in ``job_dir``."""
 
-    def __init__(self, job_dir: Path, spec: JobSpec, store: Store, note: Callable[[str], None]) -> None:
+    def __init__(self, job_dir: Path, spec: JobSpec, store: Store) -> None:
         self._job_dir = job_dir
         self._spec = spec
         self._store = store
-        self._note = note
 
     def _directory(self) -> SyncedDirectory:
         return SyncedDirectory(self._job_dir, self._spec.output, self._store)

@@ -119,7 +119,7 @@ class Workspace:
         self._inputs = ExitStack()  # holds them until the job has ended
         self._shipped = ShippedFiles(spec, resources.store)
         self.outputs = Outputs(directory, spec, resources.store)
-        self.synced = SyncedOutput(directory, spec, resources.store, note)
+        self.synced = SyncedOutput(directory, spec, resources.store)
 
     @property
     def _root(self) -> Path:
