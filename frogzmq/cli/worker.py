@@ -262,9 +262,8 @@ def _measure(directory: Path) -> Usage:
 def _print_usage(directory: Path) -> None:
     usage, disk = _measure(directory), disk_of(worker_dir(state_dir(directory)))
     _print(f"Disk use: {format_bytes(usage.total)}, with {format_bytes(disk.free)} free on {disk.mount}")
-    for name, size in usage.parts().items():
-        if size:
-            _print(f"  {format_bytes(size):>10}  {name}")
+    for name, size in usage.parts.items():
+        _print(f"  {format_bytes(size):>10}  {name}")
 
 
 def configure(directory: Path, allowed: list[str], hours: str | None) -> WorkerSettings:

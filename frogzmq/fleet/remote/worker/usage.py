@@ -34,13 +34,8 @@ def size_on_disk(root: Path) -> int:
 class Usage(NamedTuple):
     """Sizes in bytes."""
 
-    unfetched: dict[
-        str, int
-    ]  #: The results and other files that have not been fetched, by the job's full name.
-    jobs: int  #: Everything else in the jobs' directories.
-    shared: int
-    environments: int
-    store: int
+    unfetched: dict[str, int]  #: The results and other files that were not fetched, by the job's full name.
+    parts: dict[str, int]  #: All that takes space, by a description of each part.
 
     @classmethod
     def measure(cls, directory: Path, store: Store) -> Usage:
@@ -52,33 +47,28 @@ class Usage(NamedTuple):
         jobs, homes, models, environments = (
             size_on_disk(directory / name) for name in ("jobs", HOMES_DIRECTORY, "checkouts", "environments")
         )
-        shared = homes + models
-        return cls(unfetched, max(jobs - sum(unfetched.values()), 0), shared, environments, in_store)
+        largest = join_names(name for name, _ in unfetched.most_common())
+        parts = {
+            f"unfetched results ({largest})": unfetched.total(),
+            "fetched files and logs of jobs": jobs - unfetched.total(),
+            "cached projects, data and models": homes + models,
+            "Python environments": environments,
+            "the store": in_store,
+        }
+        return cls(unfetched, {name: size for name, size in parts.items() if size > 0})
 
     @property
     def total(self) -> int:
-        return sum(self.parts().values())
-
-    def parts(self) -> dict[str, int]:
-        """Return the sizes by a description of each part."""
-        largest = sorted(self.unfetched, key=lambda name: -self.unfetched[name])
-        unfetched = f"unfetched results ({join_names(largest)})" if largest else "unfetched results"
-        return {
-            unfetched: sum(self.unfetched.values()),
-            "fetched files and logs of jobs": self.jobs,
-            "cached projects, data and models": self.shared,
-            "Python environments": self.environments,
-            "the store": self.store,
-        }
+        return sum(self.parts.values())
 
     def __str__(self) -> str:
-        parts = sorted(self.parts().items(), key=lambda part: -part[1])
-        listed = ", ".join(f"{format_bytes(size)} for {name}" for name, size in parts if size)
+        parts = sorted(self.parts.items(), key=lambda part: -part[1])
+        listed = ", ".join(f"{format_bytes(size)} for {name}" for name, size in parts)
         total = f"The worker uses {format_bytes(self.total)}"
         return f"{total}: {listed}." if listed else f"{total}."
 
 
-def _unfetched_results(directories: Iterable[Path]) -> dict[str, int]:
+def _unfetched_results(directories: Iterable[Path]) -> Counter[str]:
     sizes: Counter[str] = Counter()  # the attempts of a job have the same name
     for directory in directories:
         record = JobRecord.load(directory)
