@@ -26,7 +26,6 @@ from frogzmq.fabric.ssh.destination import Destination
 from frogzmq.fabric.ssh.logins import Login, find_login, read_logins
 from frogzmq.fabric.wire.launch import WorkerStatus
 from frogzmq.fabric.wire.messages import PROTOCOL
-from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fleet.install import bundle, routes
 from frogzmq.fleet.install.agent import Command, trust
 from frogzmq.fleet.install.installation import run
@@ -167,16 +166,15 @@ def _introduce_self(guests: list[dict[str, Any]], hours: str | None, machine: Pa
 
 
 def _trust_machine(state: Path, endpoint: str, machine: Participant) -> None:
-    other = Identity.model_validate(machine.call("identity"))
-    machine.listener = machine.call("listener")
-    addresses = list(other.endpoints)
+    other = machine.call("describe_peer")
+    machine.listener, addresses = other["listener"], list(other["endpoints"])
     host = read_logins(state)[machine.key].read_settings().get("hostname", "")
     if endpoint:
         addresses.insert(0, endpoint)
     elif addresses and not is_loopback(host):
         with suppress(ConfigError):  # behind a cloud's NAT, a machine does not know the address that SSH uses
             addresses.append(as_endpoint(host, int(addresses[0].rpartition(":")[2])))
-    trust(state, machine.key, other.name, addresses)
+    trust(state, machine.key, other["name"], addresses)
 
 
 def _test(machine: Participant) -> None:

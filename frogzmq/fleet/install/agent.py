@@ -344,16 +344,13 @@ class Agent:
             text += f"\nIts worker runs in the background (pid {pid}), and logs to {log}."
         return text
 
-    def identity(self) -> dict[str, Any]:
-        with PeerQuery(self._daemons.directory) as peer:
-            return peer.welcome.who.model_dump(mode="json")
-
-    def listener(self) -> str:
-        """Return the HOST:PORT at which sshd reaches the peer's encrypted port."""
-        listener = read_snapshot(self._daemons.directory).listener
-        host = listener.bind.strip("[]")
+    def describe_peer(self) -> dict[str, Any]:
+        """Return the peer's name and endpoints. ``listener`` is where sshd reaches its encrypted port."""
+        snapshot = read_snapshot(self._daemons.directory)
+        host = snapshot.listener.bind.strip("[]")
         host = "127.0.0.1" if host in ("*", "0.0.0.0", "::") else host
-        return tcp_endpoint(host, listener.port).removeprefix("tcp://")
+        listener = tcp_endpoint(host, snapshot.listener.port).removeprefix("tcp://")
+        return {"name": snapshot.me.name, "endpoints": snapshot.me.endpoints, "listener": listener}
 
     def admit(self, machines: list[dict[str, Any]], known: list[str], hours: str | None) -> None:
         """Let ``machines`` run jobs, and add the ``known`` hosts, one of which may be needed as a relay."""

@@ -48,7 +48,7 @@ class Participant:
     must_switch: bool = False
     result: str = "Up to date."
     worker: WorkerStatus | None = None  # only `add` asks for it
-    listener: str = ""  # see `Agent.listener`
+    listener: str = ""  # see `Agent.describe_peer`
     test_result: str = ""
     error: FrogError | None = None
 
