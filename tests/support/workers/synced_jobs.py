@@ -117,7 +117,7 @@ class FixedJob(ExitStack):
             self.ranks.append(Synchronizer(directory, host, peers, rank))
 
     def synced(self, host: Host) -> SyncedOutput:
-        return SyncedOutput(host.directory, self._spec, host.store, self.messages.append)
+        return SyncedOutput(host.directory, self._spec, host.store)
 
     def try_barrier(self, is_cut=lambda rank, number: False) -> list[BaseException | None]:
         """Return each rank's error. ``is_cut`` says whether a rank misses the result of an exchange."""
