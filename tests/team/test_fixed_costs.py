@@ -102,7 +102,6 @@ def test_a_disk_bound_member_gets_exactly_one_full_micro_batch(create, observed_
     planner = create(view_of(observed_speed, 10.0))
     steps = [run_step(planner, [DISK_BOUND, Pace(10.0)]) for _ in range(3)]
     assert steps == [[first_share, 24 - first_share], [8, 16], [8, 16]]
-    assert planner.shares() == [8, 16]
 
 
 def test_measuring_an_idle_member_allows_for_its_fixed_cost():

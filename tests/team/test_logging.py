@@ -36,4 +36,4 @@ def test_the_warning_level_hides_a_join_and_a_resume_but_not_a_lost_member(scrip
 def test_only_the_debug_level_has_the_batch_split(scripted, tmp_path, caplog, level):
     caplog.set_level(level, "frogzmq.team")
     scripted.run(*(partial(train, tmp_path / name, 3) for name in "ab"))
-    assert ("Local batch sizes from step 1" in caplog.text) == (level == logging.DEBUG)
+    assert ("Local batch sizes in step 0" in caplog.text) == (level == logging.DEBUG)

@@ -559,7 +559,7 @@ class GradientLoop(TrainingLoop):
     ) -> None:
         if choice := steps.choose_followers(reports):
             self.member.notify(events.FollowersChosen(choice))
-        self._logger.log_shares(steps, next_step)
+        self._logger.log_shares(self.shares, self.step)
         self._logger.log_speed(steps, reports)
         self._logger.log_skipped(
             steps, reports, self.step, lambda spans: self.source.indices(self.epoch, spans)

@@ -21,16 +21,11 @@ from frogzmq.team.schedule import Spans
 logger = logging.getLogger(__name__)
 
 ADVICE_AFTER_S = 60.0  # for which a problem must have been present in every step
-# The debug level has the local batch sizes at most this often, if one changed by this fraction of the batch.
-SHARES_INTERVAL_S = 30.0
-SHARES_MIN_CHANGE = 0.1
-SHARES_MIN_SAMPLES = 2  # in a small batch, single samples move back and forth
+SHARES_INTERVAL_S = 10.0  # the debug level has the local batch sizes at most this often
 # After this many messages about skipped samples, at most one is logged per interval.
 SKIP_MESSAGES = 50
 SKIP_INTERVAL_S = 10.0
-# The debug level has each view's speedup, and again at most this often if it has changed by this fraction.
-SPEEDUP_INTERVAL_S = 300.0
-SPEEDUP_MIN_CHANGE = 0.2
+SPEEDUP_INTERVAL_S = 300.0  # the debug level has each view's speedup, and again after this long
 LISTED_SHARES = 8
 _SLOWDOWN = "slowdown"  # the topic of the advice for a team that is slower than its fastest member
 
@@ -98,7 +93,6 @@ class StepLogger:
         self._problem_since: dict[str, float] = {}  # by topic
         self._has_advised = False  # in the current view
         self._topics: set[str] = set()  # of the messages that are logged only once
-        self._logged_speedup = 0.0
         self._speedup_due_at = 0.0
         self._logged_shares: dict[str, int] = {}
         self._shares_due_at = 0.0
@@ -121,7 +115,7 @@ class StepLogger:
     def log_division(self, steps: ViewSteps) -> None:
         """Log what follows from the way in which a new view divides its steps."""
         batcher = steps.batcher
-        self._logged_speedup = 0.0
+        self._speedup_due_at = self._shares_due_at = 0.0
         self._problem_since = {}
         self._has_advised = False
         if batcher.members == 1:
@@ -145,8 +139,9 @@ class StepLogger:
     def log_speed(self, steps: ViewSteps, reports: list[StepReport]) -> None:
         """Log the team's speed, and advice about a problem that has lasted."""
         now, speedup = self._clock(), steps.speedup.estimate
-        if speedup is not None:
-            self._log_speedup(speedup, steps, now)
+        if speedup is not None and now >= self._speedup_due_at:
+            self._speedup_due_at = now + SPEEDUP_INTERVAL_S
+            self._log_speedup(speedup, steps)
         problems = _problems(steps, reports)
         self._problem_since = {topic: self._problem_since.get(topic, now) for topic in problems}
         lasting = [topic for topic, since in self._problem_since.items() if now - since >= ADVICE_AFTER_S]
@@ -157,15 +152,7 @@ class StepLogger:
         if speedup is not None and _SLOWDOWN in lasting and steps.view.rank == 0:
             self.tuning_options = _tuning_options(speedup, steps)
 
-    def _log_speedup(self, speedup: Speedup, steps: ViewSteps, now: float) -> None:
-        logged = self._logged_speedup
-        has_changed = (
-            now >= self._speedup_due_at and abs(speedup.factor - logged) > SPEEDUP_MIN_CHANGE * logged
-        )
-        if logged and not has_changed:
-            return
-        self._logged_speedup = speedup.factor
-        self._speedup_due_at = now + SPEEDUP_INTERVAL_S
+    def _log_speedup(self, speedup: Speedup, steps: ViewSteps) -> None:
         text = (
             f"The team is at most {speedup.factor:.2f} times as fast as its fastest member, "
             f"{steps.names[speedup.fastest]}, would be alone."
@@ -176,20 +163,13 @@ class StepLogger:
         if speedup.is_slowdown:
             _debug(_tuning_options(speedup, steps))
 
-    def log_shares(self, steps: ViewSteps, step: int) -> None:
+    def log_shares(self, shares: dict[str, int], step: int) -> None:
         now = self._clock()
-        members_changed = list(self._logged_shares) != steps.names
-        if not members_changed and now < self._shares_due_at:
-            return
-        shares = dict(zip(steps.names, steps.planner.shares(), strict=True))
-        threshold = max(SHARES_MIN_CHANGE * steps.batcher.batch_size, SHARES_MIN_SAMPLES)
-        logged = self._logged_shares
-        if members_changed or any(abs(shares[name] - logged[name]) >= threshold for name in shares):
+        if now >= self._shares_due_at and shares != self._logged_shares:
             self._logged_shares = shares
-            # The first steps of a new member are slow, so its share changes again soon.
-            self._shares_due_at = now + SHARES_INTERVAL_S / (10 if members_changed else 1)
+            self._shares_due_at = now + SHARES_INTERVAL_S
             listed = list_some([f"{share} on {name}" for name, share in shares.items()], LISTED_SHARES)
-            _debug(f"Local batch sizes from step {step}: {listed}.")
+            _debug(f"Local batch sizes in step {step}: {listed}.")
 
     def log_skipped(
         self, steps: ViewSteps, reports: list[StepReport], step: int, indices: Callable[[Spans], list[int]]

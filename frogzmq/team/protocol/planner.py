@@ -31,9 +31,6 @@ class Planner(Protocol):
     def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
         """End a step. A rank that has ``pinned`` samples gets exactly those in the next one."""
 
-    def shares(self) -> list[int]:
-        """Return each member's number of samples in a typical step."""
-
 
 class SharePlanner(Planner):
     """Gives every member a run of consecutive samples, so that all finish as early as possible."""
@@ -53,9 +50,6 @@ class SharePlanner(Planner):
     def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
         self._speeds = schedule.rebalance(self._batch_size, self._speeds, measured_speeds, self._min_share)
         self._held = list(pinned)
-
-    def shares(self) -> list[int]:
-        return schedule.shares(self._batch_size, self._speeds, self._min_share)
 
 
 class Pieces(Protocol):
@@ -181,10 +175,3 @@ class PiecePlanner(Planner):
             self._idle_s[rank] = 0.0 if spans else self._idle_s[rank] + best_s
             if spans and self._missing_measurements[rank]:
                 self._missing_measurements[rank] -= 1
-
-    def shares(self) -> list[int]:
-        sizes = self._pieces.typical_sizes()
-        owners = schedule.distribute(sizes, self._size, self._speeds)
-        return [
-            sum(n for n, owner in zip(sizes, owners, strict=True) if owner == rank) for rank in self._ranks
-        ]
