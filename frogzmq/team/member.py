@@ -441,8 +441,6 @@ class TeamMember:
                     self._donor.record(cast(Content | None, result))
                 case events.PublishState(position):
                     self._publish(position)
-                case events.EndTransfer():
-                    self._fetcher.close()
                 case events.LeaveGroup() if self._group is not None:
                     group, self._group = self._group, None
                     group.leave(True, "the team's membership is changing")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from frogzmq.fabric.wire.messages.heartbeats import Download, TeamPhase
 from frogzmq.team.protocol.agreement import CatchUp
-from frogzmq.team.protocol.events import Effect, EndTransfer, MemberInfo, Payload, Transfer
+from frogzmq.team.protocol.events import MemberInfo, Payload, Transfer
 from frogzmq.team.protocol.phases import Transition
 from frogzmq.team.protocol.roster import ACTIVE_PHASES, Roster
 from frogzmq.team.schedule import name_of
@@ -32,7 +32,6 @@ class Backlog:
         self.state: Payload | None = None
         self.skipped_replays = 0
         self.transfer: Transfer | None = None
-        self._connected: frozenset[str] = frozenset()
         self._transfers_started = 0
         self._last_fetch_size: int | None = None
 
@@ -63,32 +62,26 @@ class Backlog:
 
     def _set_connected(self, donors: frozenset[str]) -> None:
         """Record the donors that still answer. The next heartbeat makes the others release their offers."""
-        self._connected = donors
         old = self._roster.beat.download
         self._roster.update(Download(old.id, [donor for donor in old.donors if donor in donors]))
 
     def start_transfer(self, decision: CatchUp) -> Transfer:
         """Return the transfer to use. The current one is preferred, because its donors keep their results."""
-        if self.transfer is None or not decision.ahead & self._connected:
+        if self.transfer is None or decision.ahead.isdisjoint(self._roster.beat.download.donors):
             self._transfers_started += 1
             self.transfer = Transfer(name_of(self._roster.beat.id, self._transfers_started), decision.donors)
             self._roster.update(Download(self.transfer.id, [donor.beat.id for donor in decision.donors]))
         return self.transfer
 
-    def end_transfer(self, out: list[Effect]) -> None:
-        if self.transfer is not None:
-            self.transfer = None
-            self._connected = frozenset()
-            self._roster.update(Download())
-            out.append(EndTransfer())
+    def end_transfer(self) -> None:
+        self.transfer = None
+        self._roster.update(Download())
 
-    def donor_problem(self, transfer: Transfer, donor: MemberInfo) -> str:
-        """Return why this member can no longer fetch from ``donor``, or an empty string."""
+    def can_fetch(self, transfer: Transfer | None, donor: MemberInfo) -> bool:
+        """Return whether ``transfer`` is still the current one, and ``donor`` is still available."""
         members = self._roster.teammates(*ACTIVE_PHASES, TeamPhase.FOLLOWING)
         available = {(beat.id, who.instance) for who, beat in members}
-        if transfer is self.transfer and (donor.beat.id, donor.who.instance) in available:
-            return ""
-        return "the member that was sending the state is no longer available"
+        return transfer is self.transfer and (donor.beat.id, donor.who.instance) in available
 
     def requests(self) -> dict[str, MemberInfo]:
         """Return the teammates that want to fetch from this member, by transfer ID."""

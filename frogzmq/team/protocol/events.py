@@ -353,11 +353,6 @@ class LeaveGroup:
 
 
 @dataclass(frozen=True)
-class EndTransfer:
-    """Disconnect from the donors."""
-
-
-@dataclass(frozen=True)
 class PublishState:
     """The state is stable at ``position`` until the next result, so it can be copied and saved."""
 
@@ -399,6 +394,4 @@ Event: TypeAlias = (
 )
 Task: TypeAlias = Wait | FormGroup | Exchange | FetchResults | FetchState | CopyState | LoadState | SealState
 Reply: TypeAlias = RunStep | ReplayStep | Finish | ApplyResult | NoResult
-Effect: TypeAlias = (
-    Task | Reply | SendHeartbeat | Log | LeaveGroup | EndTransfer | PublishState | RecordResult
-)
+Effect: TypeAlias = Task | Reply | SendHeartbeat | Log | LeaveGroup | PublishState | RecordResult

@@ -321,15 +321,15 @@ class MemberMachine:
             if not was_member:  # otherwise it first checks again that it is admitted, like any joining member
                 return events.FetchState()
         self.backlog.add_results(event.results or [], event.donors)
-        return self._after_fetch(bool(event.results), now, out)
+        return self._after_fetch(bool(event.results), now)
 
     def _on_state_obtained(self, event: events.StateObtained, now: float, out: list[Effect]) -> Action | None:
         self.backlog.set_state(event.state, event.donors)
-        return self._after_fetch(event.state is not None, now, out)
+        return self._after_fetch(event.state is not None, now)
 
-    def _after_fetch(self, succeeded: bool, now: float, out: list[Effect]) -> Action | None:
+    def _after_fetch(self, succeeded: bool, now: float) -> Action | None:
         if not succeeded:
-            self.backlog.end_transfer(out)
+            self.backlog.end_transfer()
             return events.Wait()
         self._extend_deadline(now)
         return None
@@ -447,7 +447,7 @@ class MemberMachine:
         if isinstance(decision, CatchUp):
             self._last_failure = f"Could not catch up with {decision.donors[0]}."
             return events.FetchResults(self.backlog.start_transfer(decision), self.position)
-        self.backlog.end_transfer(out)
+        self.backlog.end_transfer()
         self.backlog.skipped_replays = 0
         if isinstance(decision, events.Finish):
             if decision.left_behind:

@@ -62,16 +62,11 @@ class StateFetcher:
                 self._transfer = transfer
                 self._donors = {member.beat.id: member for member in transfer.donors}
 
-    def close(self) -> None:
-        with self._driver.lock:
-            self._transfer = None
-            self._donors = {}
-
     def check_donors(self) -> None:
         """Stop waiting for donors that have failed, stalled or left. Hold the driver's lock."""
         backlog = self._driver.machine.backlog
         for donor_id, donor in list(self._donors.items()):
-            if self._driver.failure or self._transfer is None or backlog.donor_problem(self._transfer, donor):
+            if self._driver.failure or not backlog.can_fetch(self._transfer, donor):
                 del self._donors[donor_id]
                 self._interrupt.set()
 
