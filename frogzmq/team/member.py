@@ -178,9 +178,11 @@ class TeamMember:
 
     def _start_driver(self) -> None:
         if self._stays_finished:
+            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
             self.notify(events.StopRequested(StopRequest.FINISH, at_once=True))
+        elif self._was_complete and self._start.position.step:
+            self.log("No step is trained, because the checkpoint's run is already complete.")
         self._driver.start(self._on_tick, self._donor.answer)
-        self._log_start()
         if (checkpoint := self._checkpoint) is not None:
             checkpoint.on_error = self._session.report_checkpoint_error
             if checkpoint.error:
@@ -193,38 +195,21 @@ class TeamMember:
         checkpoint.serve_as(self._session.job.removeprefix("team "))
         setup = plan.setup.model_copy(update={"settings": {**options.settings, **plan.setup.settings}})
         request = decision.Request(plan.launch, options.resume, setup, plan.data)
-        return DirectoryChoice(checkpoint.folder, context.process, request, self._training)
-
-    def _log_start(self) -> None:
-        for message in self._start.messages:
-            self.log(message.text, routine=message.routine)
-        if self._stays_finished:
-            self.log("This run was ended by team.stop(). To continue it, raise epochs or steps.")
-        elif self._was_complete and self._start.position.step:
-            self.log("No step is trained, because the checkpoint's run is already complete.")
+        return DirectoryChoice(checkpoint.folder, context.process, request, self._training, self.log)
 
     def _find_start(self) -> Start:
-        plan, choice = self._plan, self._choice
-        has_state = plan.interrupted is not None and plan.interrupted.step > 0
-        messages = choice.open(self._session.job, has_state=has_state) if choice else []
+        plan, run = self._plan, None
+        if self._choice is not None:
+            has_state = plan.interrupted is not None and plan.interrupted.step > 0
+            self._choice.open(self._session.job, has_state=has_state)
+            run = self._choice.decision.run
         initial = plan.initial.model_copy(update={"data": plan.data})
-        run = choice.decision.run if choice else None
+        seed = plan.launch.seed
         start = find_start(
-            self._state,
-            plan.setup,
-            initial,
-            self._checkpoint,
-            plan.interrupted,
-            seed=plan.launch.seed,
-            run=run,
+            self._state, plan.setup, initial, self._checkpoint, plan.interrupted, self.log, seed=seed, run=run
         )
         self._training.report(start.position)
-        return replace(start, messages=[*messages, *start.messages])
-
-    def _settle(self, position: Position) -> None:
-        """Set aside the checkpoints of other runs, once ``position`` is known to be of the team's run."""
-        for message in self._choice.settle(position) if self._choice else ():
-            self.log(message.text, routine=message.routine)
+        return start
 
     def _check_other_teams(self) -> None:
         """Say how to join the teams that run this script with other arguments."""
@@ -388,7 +373,9 @@ class TeamMember:
         is_paused = self.stop_request == StopRequest.PAUSE
         if not self._has_begun:
             self._has_begun = True
-            self._settle(reply.result.position if isinstance(reply, events.ReplayStep) else self.position)
+            position = reply.result.position if isinstance(reply, events.ReplayStep) else self.position
+            if self._choice is not None:
+                self._choice.settle(position)  # which is now known to be of the team's run
             self._check_other_teams()
         self._recorder.observe(reply.view if isinstance(reply, events.RunStep) else None)
         if isinstance(reply, events.Finish):
@@ -565,7 +552,7 @@ class TeamMember:
         assert self._checkpoint is not None
         assert self._choice is not None
         self._is_save_due = False
-        self._settle(snapshot.position)
+        self._choice.settle(snapshot.position)
         changes = self._choice.describe()
         if self.bad_samples:
             changes["bad_samples"] = self.bad_samples

@@ -31,7 +31,7 @@ from frogzmq.fabric.wire.team import Position, Setup
 from frogzmq.team.launch.exits import is_interactive
 from frogzmq.team.launch.process import EndedLoop, ScriptProcess, can_compare_code, is_in_ray_worker
 from frogzmq.team.launch.training import Training
-from frogzmq.team.protocol.events import Log
+from frogzmq.team.protocol.events import LogFunction
 from frogzmq.team.protocol.setups import changed_settings
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint.decision import (
@@ -57,12 +57,15 @@ class DirectoryChoice:
         decision: Which run to load, once the directory is open.
     """
 
-    def __init__(self, directory: Path, process: ScriptProcess, request: Request, training: Training) -> None:
+    def __init__(
+        self, directory: Path, process: ScriptProcess, request: Request, training: Training, log: LogFunction
+    ) -> None:
         launch = request.launch
         self._directory = directory
         self._shown = os.fspath(path_for_user(directory))
         self._process = process
         self._training = training
+        self._log = log
         self._project = process.files(launch)
         loops = sum(loop.directory == directory for loop in process.ended)
         self._request = request._replace(
@@ -84,7 +87,7 @@ class DirectoryChoice:
         return [*self._project.digests.changed(recipe), *changed_shares]
 
     # ------------------------------------------------------------------------------------ beginning
-    def open(self, job: str, *, has_state: bool) -> list[Log]:
+    def open(self, job: str, *, has_state: bool) -> None:
         """Decide, and keep other teams out. With ``has_state``, an interrupted loop continues instead.
 
         Raises:
@@ -112,23 +115,23 @@ class DirectoryChoice:
             for marker in self._directory.glob("step-*.finishing"):  # of leaders that have failed
                 with suppress(OSError):
                     files.remove(marker)
-        return [] if has_state else self._begin()
+        if not has_state:
+            self._begin()
 
-    def _begin(self) -> list[Log]:
+    def _begin(self) -> None:
         run, request = self.decision.run, self._request
         if run is not None and has_command(run, request):
             self._commands += run.record.commands
             self._process.has_resumed |= not is_finished(run)
         elif run is not None and request.launch.choice is RunChoice.RESUME and run.record.commands:
             text = f"This command has no unfinished run in {self._shown}, so it continues the latest run."
-            return [Log(f"{text} That one began with another command.", routine=True)]
+            self._log(f"{text} That one began with another command.", routine=True)
         if self.decision.is_automatic:
-            return [Log(f"Continuing the unfinished run of this command in {self._shown}.", routine=True)]
+            self._log(f"Continuing the unfinished run of this command in {self._shown}.", routine=True)
         is_expected = request.launch.choice is RunChoice.RESUME or request.resume is Resume.FRAMEWORK
         if run is None and is_expected and request.launch.choice is not RunChoice.NEW:
             without = "Training begins at step 0, unless another member has a state."
-            return [Log(f"There is no run to resume in {self._shown}. {without}")]
-        return []
+            self._log(f"There is no run to resume in {self._shown}. {without}")
 
     def refuse_other_stream(self, step: int) -> None:
         """Refuse to continue by default, because a stream differs from that of the run's earlier steps."""
@@ -148,17 +151,17 @@ class DirectoryChoice:
             text = explain_refusal(refusal, ["run", "--nnodes", f"1:{TEAM_MEMBERS}", *program, *sys.argv[1:]])
         raise ConfigError(text)
 
-    def settle(self, position: Position) -> list[Log]:
+    def settle(self, position: Position) -> None:
         """Set aside all runs but the one that the team trains at ``position``. Later calls do nothing."""
         if self._is_settled:
-            return []
+            return
         is_own_run = position.run_id == self._request.setup.run_id
         if self.decision.refusal is not None and is_own_run and not self._has_met_others:
             self._refuse(self.decision.refusal)  # the teammate that was using the directory has left
         self._is_settled = True
         chosen, replaced = self.decision.run, self.decision.replaced
         if chosen is not None and chosen.is_current_in(self._directory):
-            return []
+            return
         run_ids = [position.run_id, *([chosen.position.run_id] if chosen else [])]
 
         def is_over(run: StoredRun) -> bool:
@@ -168,28 +171,29 @@ class DirectoryChoice:
             runs = list_runs(self._directory)
             current = next((run for run in runs if run.position.run_id in run_ids), None)
             changed = switch_run(self._directory, runs, current, is_over)
-        messages = [self._describe(run, path, is_over(run)) for run, path in changed]
-        if current is not None and not current.is_current_in(self._directory):
-            messages.append(
-                Log(f"Restored the run that was set aside in {path_for_user(current.directory)}.")
-            )
-        if messages:
+        for run, path in changed:
+            self._log_set_aside(run, path, is_over(run))
+        restored = None if current is None or current.is_current_in(self._directory) else current.directory
+        if restored:
+            self._log(f"Restored the run that was set aside in {path_for_user(restored)}.")
+        if changed or restored:
             forget_stops(self._directory)
-        return messages
 
-    def _describe(self, run: StoredRun, path: Path, is_over: bool) -> Log:
+    def _log_set_aside(self, run: StoredRun, path: Path, is_over: bool) -> None:
         text = f"The earlier run, at step {run.position.step}, is set aside in {path_for_user(path)}"
         if is_over:
             why = "it has finished" if is_finished(run) else "this launch starts over"
-            return Log(f"{text}, because {why}. The next such run replaces it.", routine=True)
-        if any(loop.run_id == run.position.run_id for loop in self._process.ended):
-            return Log(f"{text}, because its loop has ended.", routine=True)
-        why = "it is from another command or loop"
-        if has_command(run, self._request) and (
-            changes := changed_settings(self._request.setup, setup_of(run))
-        ):
-            why = list_some(changes, LISTED_SETTINGS, "; ")
-        return Log(f"{text}, because {why}. It is unfinished, and its own command and settings continue it.")
+            self._log(f"{text}, because {why}. The next such run replaces it.", routine=True)
+        elif any(loop.run_id == run.position.run_id for loop in self._process.ended):
+            self._log(f"{text}, because its loop has ended.", routine=True)
+        else:
+            why = "it is from another command or loop"
+            changes = changed_settings(self._request.setup, setup_of(run))
+            if changes and has_command(run, self._request):
+                why = list_some(changes, LISTED_SETTINGS, "; ")
+            self._log(
+                f"{text}, because {why}. It is unfinished, and its own command and settings continue it."
+            )
 
     # --------------------------------------------------------------------------------------- saving
     def add_members(self, setups: Iterable[Setup]) -> None:

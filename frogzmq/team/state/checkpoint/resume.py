@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.fabric.config import path_for_user
 from frogzmq.fabric.store.runs import StoredRun
 from frogzmq.fabric.wire.team import Position, Setup
-from frogzmq.team.protocol.events import Log
+from frogzmq.team.protocol.events import LogFunction
 from frogzmq.team.schedule import name_of
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.state.checkpoint.stops import is_stop_lifted
@@ -34,13 +34,11 @@ class Start:
     Attributes:
         imported: Whether the state is an initial state that ``torch.distributed.checkpoint`` wrote.
         damage: The error to raise if all checkpoints are damaged and no other member has a state.
-        messages: What to log.
     """
 
     position: Position
     imported: bool = False
     damage: IntegrityError | None = None
-    messages: list[Log] = field(default_factory=list)
 
 
 def seal(position: Position, state: Any) -> Position:
@@ -82,6 +80,7 @@ def find_start(
     initial: Position,
     checkpoint: Checkpoint | None,
     interrupted: Position | None,
+    log: LogFunction,
     *,
     seed: int | None = None,
     run: StoredRun | None = None,
@@ -95,9 +94,8 @@ def find_start(
     data = initial.data
     if interrupted is not None and interrupted.step:
         _check_data(interrupted, data, "the interrupted loop")
-        position = interrupted.model_copy(update={"members": 0})
-        continuing = Log(f"Continuing the interrupted loop from step {position.step}.", routine=True)
-        return Start(position, messages=[continuing])
+        log(f"Continuing the interrupted loop from step {interrupted.step}.", routine=True)
+        return Start(interrupted.model_copy(update={"members": 0}))
     if checkpoint is None:
         return Start(_initial_position(state, setup, initial))
     checkpoint.allow_infinities(state.read())
@@ -111,16 +109,19 @@ def find_start(
     if not content.position.data:
         from frogzmq.team.state.checkpoint.dcp import restore_keys
 
-        messages = [Log(text) for text in state.resume(restore_keys(content.value, state.read()), source)]
-        return Start(_initial_position(state, setup, initial), imported=True, messages=messages)
+        for warning in state.resume(restore_keys(content.value, state.read()), source):
+            log(warning)
+        return Start(_initial_position(state, setup, initial), imported=True)
     _check_seed(content.position, seed, source)
     _check_data(content.position, data, source)
     warnings = state.resume(content.value, source)
     position = content.position.model_copy(
         update={"resumed": True, "members": 0, "record": None, "latest_setup": None}
     )
-    messages = [Log(f"Loaded the checkpoint for step {position.step}.", routine=True), *map(Log, warnings)]
+    log(f"Loaded the checkpoint for step {position.step}.", routine=True)
+    for warning in warnings:
+        log(warning)
     if run is not None and is_stop_lifted(run.directory, position.step):
         position = position.model_copy(update={"stopped_with": None})
-        messages.append(Log("This run was stopped early at that step, and now continues.", routine=True))
-    return Start(position, messages=messages)
+        log("This run was stopped early at that step, and now continues.", routine=True)
+    return Start(position)
