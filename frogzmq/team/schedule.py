@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeAlias
 from blake3 import blake3
 
 from frogzmq.fabric.wire.limits import TEAM_VIEWS
-from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position, StepReport
 
 Spans: TypeAlias = list[tuple[int, int]]
 """Half-open ``(start, stop)`` ranges of positions in an epoch's sample order, ascending."""
@@ -110,6 +110,13 @@ def split(spans: Spans, size: int) -> list[Spans]:
         parts.append(first(spans, size))
         spans = without(spans, parts[-1])
     return parts
+
+
+def reported_paces(reports: Sequence[StepReport]) -> list[Pace]:
+    return [
+        Pace(pace.speed, pace.fixed_s, pace.micro_batch_size) if (pace := report.pace) else Pace(report.speed)
+        for report in reports
+    ]
 
 
 def as_paces(speeds: Speeds) -> list[Pace]:

@@ -18,7 +18,7 @@ from support.team.members import note
 from support.team.scripted import hold
 
 import frogzmq
-from frogzmq.team.gradients.view import ViewSteps
+from frogzmq.team.protocol.payoff import Payoff
 from frogzmq.team.state.transfer import donor
 
 pytestmark = [pytest.mark.torch, pytest.mark.integration]
@@ -30,19 +30,19 @@ CHOSEN_AT = 5
 @pytest.fixture(autouse=True)
 def slow_link(monkeypatch):
     """Set the durations of the steps: the exchange takes 6 s while machine c takes part."""
-    choose_followers = ViewSteps.choose_followers
+    record = Payoff.record
 
-    def with_scripted_times(steps, reports):
-        machines = [member.who.name for member in steps.view.members]
+    def with_scripted_times(payoff, reports, sites):
+        machines = [member.who.name for member in payoff._members]
         waited_s = 6.0 if "c" in machines else 0.1
         times = {"waited_s": waited_s, "step_s": waited_s + BATCH / sum(each.speed for each in reports)}
         scripted = [
             report.model_copy(update=times | {"uplink": 1e7 if machine == "c" else 1e9})
             for machine, report in zip(machines, reports, strict=True)
         ]
-        return choose_followers(steps, scripted)
+        return record(payoff, scripted, sites)
 
-    monkeypatch.setattr(ViewSteps, "choose_followers", with_scripted_times)
+    monkeypatch.setattr(Payoff, "record", with_scripted_times)
 
 
 def train(holds_at=None, evaluates=False, **options):

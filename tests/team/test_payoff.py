@@ -7,9 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from frogzmq.fabric.wire.messages.heartbeats import Heartbeat
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
-from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS, Payoff, Timing
+from frogzmq.team.protocol.payoff import MEASURED_STEPS, WARM_UP_STEPS, Payoff
 
 PIECES = [2] * 12
 SMALL = GradientSize(1000, 32)
@@ -34,11 +35,18 @@ def choose(
     steps = WARM_UP_STEPS + MEASURED_STEPS
     for waited_s in network_s if isinstance(network_s, list) else [network_s] * steps:
         step_s = max(busy_s) + waited_s
-        timings = [
-            Timing(speeds[rank], step_s, step_s - busy_s[rank], uplinks[rank], rank not in fixed)
+        reports = [
+            StepReport(
+                check=0,
+                speed=speeds[rank],
+                step_s=step_s,
+                waited_s=step_s - busy_s[rank],
+                uplink=uplinks[rank],
+                may_follow=rank not in fixed,
+            )
             for rank in ranks
         ]
-        choice = payoff.record(timings, sites)
+        choice = payoff.record(reports, sites)
     return choice
 
 

@@ -23,8 +23,8 @@ from frogzmq.fabric.wire.team import StepReport, StreamingPace
 from frogzmq.team import loop, schedule
 from frogzmq.team.context import TeamContext
 from frogzmq.team.gradients import timing
-from frogzmq.team.gradients.timing import StepTimer, reported_paces
-from frogzmq.team.schedule import Pace
+from frogzmq.team.gradients.timing import StepTimer
+from frogzmq.team.schedule import Pace, reported_paces
 
 pytestmark = pytest.mark.torch
 

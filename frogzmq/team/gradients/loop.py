@@ -557,7 +557,7 @@ class GradientLoop(TrainingLoop):
     def _inspect_reports(
         self, steps: ViewSteps, reports: list[StepReport], next_step: int, probe: Probe
     ) -> None:
-        if choice := steps.choose_followers(reports):
+        if choice := steps.payoff.record(reports, steps.group.sites):
             self.member.notify(events.FollowersChosen(choice))
         self._logger.log_shares(self.shares, self.step)
         self._logger.log_speed(steps, reports)

@@ -11,12 +11,11 @@ from frogzmq.base.text import format_duration, list_some
 from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.division import Division
 from frogzmq.team.gradients.speedup import Speedup, slow_member
-from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.gradients.view import ViewSteps
 from frogzmq.team.loop import format_indices
 from frogzmq.team.progress_bars import above_progress_bars
 from frogzmq.team.protocol.events import LISTED_MEMBERS, LogFunction
-from frogzmq.team.schedule import Spans
+from frogzmq.team.schedule import Spans, reported_paces
 
 logger = logging.getLogger(__name__)
 

@@ -7,19 +7,12 @@ from collections import deque
 from collections.abc import Sequence
 from statistics import median_high, median_low
 
-from frogzmq.fabric.wire.team import StepReport, StreamingPace
+from frogzmq.fabric.wire.team import StreamingPace
 from frogzmq.streaming.stream import WeightStream
 from frogzmq.team.context import TeamContext
 from frogzmq.team.schedule import Pace
 
 TIMED_STEPS = 3  # the speed is the median of this many steps, so a single slow step changes no share
-
-
-def reported_paces(reports: Sequence[StepReport]) -> list[Pace]:
-    return [
-        Pace(pace.speed, pace.fixed_s, pace.micro_batch_size) if (pace := report.pace) else Pace(report.speed)
-        for report in reports
-    ]
 
 
 class StepTimer:

@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 from torch import Tensor
 
 from frogzmq.fabric.client.group import GroupHandle
-from frogzmq.fabric.wire.team import StepReport, Weighting
+from frogzmq.fabric.wire.team import Weighting
 from frogzmq.team import schedule
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.gather import ReportGatherer
@@ -17,10 +17,9 @@ from frogzmq.team.gradients.buckets import BucketedGradients
 from frogzmq.team.gradients.exchange import Exchanged
 from frogzmq.team.gradients.retries import Retries
 from frogzmq.team.gradients.speedup import SpeedupMeter
-from frogzmq.team.gradients.timing import reported_paces
 from frogzmq.team.protocol.encodings import BFLOAT16_BITS, FLOAT32_BITS, GradientSize
-from frogzmq.team.protocol.events import Choice, View
-from frogzmq.team.protocol.payoff import Payoff, Suffices, Timing
+from frogzmq.team.protocol.events import View
+from frogzmq.team.protocol.payoff import Payoff, Suffices
 from frogzmq.team.schedule import Spans
 from frogzmq.team.totals import reduce_totals
 
@@ -124,7 +123,7 @@ class ViewSteps:
         if exchanged.weight:
             self.weight_per_sample = exchanged.weight / sum(map(schedule.count, counted.values()))
         self.has_slow_link = any(0 < report.uplink < SLOW_UPLINK_BPS for report in reports)
-        self.planner.complete_step(reported_paces(reports), self.retries.pinned)
+        self.planner.complete_step(schedule.reported_paces(reports), self.retries.pinned)
         result = StepResult(
             gradients=exchanged.gradients,
             scale=exchanged.scale * exchanged.weight if is_sum else exchanged.scale,
@@ -137,11 +136,3 @@ class ViewSteps:
             stop=int(max(report.stop for report in reports)),
         )
         return dict(result)
-
-    def choose_followers(self, reports: list[StepReport]) -> Choice | None:
-        """Return the members that should follow after the current step, if any."""
-        timings = [
-            Timing(pace.top_speed, report.step_s, report.waited_s, report.uplink, report.may_follow)
-            for pace, report in zip(reported_paces(reports), reports, strict=True)
-        ]
-        return self.payoff.record(timings, self.group.sites)

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from frogzmq.base.advice import option
+from frogzmq.fabric.wire.team import StepReport
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import Choice, MemberInfo, View
+from frogzmq.team.schedule import reported_paces
 
 # Members follow only if that is estimated to save both this fraction of a step and this many seconds.
 MIN_SAVING_FRACTION = 0.25
@@ -24,16 +26,6 @@ LEADER_BONUS = 0.9  # of two similar choices, the one that keeps the leader wins
 MIN_ADVISED_GAIN = 0.1  # for which the reason names a lossy exchange
 
 Suffices = Callable[[list[MemberInfo]], bool]
-
-
-class Timing(NamedTuple):
-    """A member's measurements in one step. See ``StepReport``."""
-
-    speed: float
-    step_s: float
-    waited_s: float
-    uplink: float
-    may_follow: bool
 
 
 class _Estimate(NamedTuple):
@@ -66,32 +58,32 @@ class Payoff:
         self._suffices = suffices
         self.gradient = gradient
         self._steps = 0
-        self._window: list[Sequence[Timing]] = []
+        self._window: list[Sequence[StepReport]] = []
         self._shortest_step_s = math.inf
         self.step_s = 0.0
 
-    def record(self, timings: Sequence[Timing], sites: Sequence[int]) -> Choice | None:
-        """Add a step, given each rank's timing and site. ``sites`` is empty if there are none."""
+    def record(self, reports: Sequence[StepReport], sites: Sequence[int]) -> Choice | None:
+        """Add a step, given each rank's report and site. ``sites`` is empty if there are none."""
         self._steps += 1
         if self._steps > WARM_UP_STEPS:
-            self._window.append(timings)
+            self._window.append(reports)
         if len(self._window) < MEASURED_STEPS:
             return None
         window, self._window = self._window, []
         self.step_s = min(step[0].step_s for step in window)
         self._shortest_step_s = min(self._shortest_step_s, self.step_s)
-        if self.step_s <= MIN_SAVING_S or not all(timing.speed for timing in timings):
+        if self.step_s <= MIN_SAVING_S or not all(pace.speed for pace in reported_paces(reports)):
             return None
         machines = [member.who.peer for member in self._members]
-        return self._choose(_StepModel(window, machines, sites, self._sizes), timings)
+        return self._choose(_StepModel(window, machines, sites, self._sizes), reports)
 
-    def _choose(self, model: _StepModel, timings: Sequence[Timing]) -> Choice | None:
-        ranks = range(len(timings))
+    def _choose(self, model: _StepModel, reports: Sequence[StepReport]) -> Choice | None:
+        ranks = range(len(reports))
         needed_s = max(MIN_SAVING_S, MIN_SAVING_FRACTION * self.step_s)
         options = []
         for followers in model.candidates():
             working = [rank for rank in ranks if rank not in followers]
-            is_allowed = followers and working and all(timings[rank].may_follow for rank in followers)
+            is_allowed = followers and working and all(reports[rank].may_follow for rank in followers)
             if not is_allowed:
                 continue
             estimate = model.estimate(working)
@@ -138,7 +130,7 @@ class _StepModel:
 
     def __init__(
         self,
-        window: list[Sequence[Timing]],
+        window: list[Sequence[StepReport]],
         machines: Sequence[str],
         sites: Sequence[int],
         sizes: Sequence[int],
@@ -146,18 +138,18 @@ class _StepModel:
         latest = window[-1]
         self._ranks = ranks = range(len(latest))
         self._sizes = sizes
-        self._speeds = [timing.speed for timing in latest]
+        self._speeds = [pace.top_speed for pace in reported_paces(latest)]
         self._machine_of = [machines.index(machine) for machine in machines]
         self.link_of = list(sites) or self._machine_of
         self._links = _groups(ranks, self.link_of)
         # Only one machine of a site measures the shared uplink. The others see the LAN.
-        fastest = max(timing.uplink for timing in latest) or 1.0
+        fastest = max(report.uplink for report in latest) or 1.0
         self._rates = {
             self.link_of[link[0]]: min(latest[rank].uplink or fastest for rank in link)
             for link in self._links
         }
         # The last member to reach the exchange has waited only for the network.
-        self._network_s = min(timing.waited_s for step in window for timing in step)
+        self._network_s = min(report.waited_s for step in window for report in step)
         self._busy_s = [min(step[rank].step_s - step[rank].waited_s for step in window) for rank in ranks]
         self._ideal_s = self._compute_s(ranks)
 
