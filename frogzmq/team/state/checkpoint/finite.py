@@ -6,7 +6,7 @@ therefore compared with the same tensor in the checkpoints on disk, and only a c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from functools import cache
 from typing import Any
@@ -18,6 +18,7 @@ from frogzmq.backend.buffers import dtype_name
 from frogzmq.backend.tensors.conversion import Bytes, read_bytes
 from frogzmq.base.digests import digest_chunk
 from frogzmq.errors import IntegrityError
+from frogzmq.fabric.store.states import tensor_paths
 from frogzmq.fabric.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, StateManifest, TensorEntry
 from frogzmq.team.state.content import Content, encode
 
@@ -46,7 +47,7 @@ class FiniteCheck:
     def allow_infinities(self, state: Any) -> None:
         """Accept infinities from now on in the tensors that have them in ``state``."""
         tensors: list[torch.Tensor] = []
-        for path, index in _tensor_paths(encode(state, tensors, "state")):
+        for path, index in tensor_paths(encode(state, tensors, "state")):
             data = read_bytes(tensors[index])
             chunks = (data[at : at + STATE_CHUNK_BYTES] for at in range(0, len(data), STATE_CHUNK_BYTES))
             if _classify(chunks, dtype_name(tensors[index])) is Values.INFINITE:
@@ -95,23 +96,8 @@ def _previous_values(
 
 
 def _entries(manifest: StateManifest) -> dict[TensorPath, TensorEntry]:
-    paths = _tensor_paths(manifest.tree)
+    paths = tensor_paths(manifest.tree)
     return {path: manifest.tensors[index] for path, index in paths if path[:1] != (METADATA_KEY,)}
-
-
-def _tensor_paths(tree: Any, path: TensorPath = ()) -> Iterator[tuple[TensorPath, int]]:
-    """Yield the path and the index of every tensor in a tree that ``encode`` has produced."""
-    match tree:
-        case ["tensor", index]:
-            yield path, index
-        case ["array" | "scalar", inner] | ["module" | "deque", ["list", [inner, _]]]:
-            yield from _tensor_paths(inner, path)
-        case ["list" | "tuple", items]:
-            for number, item in enumerate(items):
-                yield from _tensor_paths(item, (*path, str(number)))
-        case ["dict" | "counter", pairs]:
-            for key, item in pairs:
-                yield from _tensor_paths(item, (*path, str(key)))
 
 
 def _classify(chunks: Iterable[Bytes], dtype: str) -> Values:

@@ -95,8 +95,8 @@ class StateFetcher:
         manifests = [manifest for manifest in manifests if manifest.position.step >= step]
         if not manifests:
             return None
-        holders = Counter(digest for manifest in manifests for digest in _digests(manifest))
-        best = max(manifests, key=lambda manifest: sum(holders[digest] for digest in _digests(manifest)))
+        holders = Counter(chunk for manifest in manifests for chunk in states.data_chunks(manifest))
+        best = max(manifests, key=lambda state: sum(holders[chunk] for chunk in states.data_chunks(state)))
         assembly = Assembly([best])
         total_bytes = assembly.missing_bytes
         own_chunks = {digest: chunk.data for digest, chunk in own.items()}
@@ -234,10 +234,6 @@ class StateFetcher:
             if not self._interrupt.is_set():  # otherwise, continue without the donor that was lost
                 break
         return senders
-
-
-def _digests(manifest: StateManifest) -> list[str]:
-    return [digest for entry in manifest.tensors for digest in entry.chunks]
 
 
 def _parse(model: type[M], data: bytes) -> M:
