@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import threading
 from typing import Any
 
@@ -21,8 +20,6 @@ from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.frozen import FrozenBase
 
-logger = logging.getLogger(__name__)
-
 
 class _ReplicatedAnchor:
     """The outer state as a ``ReplicatedState``. It contains no settings of the script."""
@@ -38,13 +35,9 @@ class _ReplicatedAnchor:
         """Load a state. Frozen tensors that this member already has are kept, so that none is held twice."""
         own = self._state.read()["model"]
         saved = state.get("model", {})
-        omitted = self._base.check(state, own, source)
-        equal, warnings = self._base.compare(saved, own, source)
-        names = omitted | equal
+        names = self._base.check(state, own, source) | self._base.compare(saved, own, source)
         kept = {key: tensor for key, tensor in own.items() if plain_name(key) in names}
         self._state.load(state | {"model": saved | kept}, source)
-        for text in warnings:
-            logger.warning("%s", text)
 
     def resume(self, state: dict[str, Any], source: str) -> list[str]:
         self.load(state, source)
@@ -127,7 +120,6 @@ class DiLoCoMember:
         return self.member.view_holds()
 
     def _apply(self, result: Content) -> None:
-
         member_id = self.member.id
         self.exchange.apply(result, member_id)
         share = None if result.value["rows"] is None else result.value["steps"].get(member_id, 0)

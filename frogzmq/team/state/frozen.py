@@ -244,13 +244,10 @@ class FrozenBase:
             "system."
         )
 
-    def compare(
-        self, saved: Mapping[str, Any], own: Mapping[str, Any], source: str
-    ) -> tuple[set[str], list[str]]:
-        """Compare the base with the part of it that is in ``saved``, a state dict that will be loaded.
+    def compare(self, saved: Mapping[str, Any], own: Mapping[str, Any], source: str) -> set[str]:
+        """Compare the base with the part of it that is in ``saved``, a state dict that is about to be loaded.
 
-        Returns:
-            The keys that have the same values in both, and a warning to log if others are replaced.
+        Return the keys that have the same values in both, and warn if others are replaced.
         """
         theirs, ours = _by_plain_name(saved), _by_plain_name(own)
         equal: set[str] = set()
@@ -267,13 +264,12 @@ class FrozenBase:
                 equal.update(keys)
         for key in theirs.keys() - equal:
             self._digests.pop(key, None)
-        if not replaced:
-            return equal, []
-        if self.verify:
-            advice = "It is shared and saved from now on."
-        else:
+        if replaced:
             advice = f'To refuse a different base model instead, pass frozen="verify" to {self.caller}.'
-        return equal, [
-            f"The frozen parameter {list_some(replaced, 1)} had different values in {source}, which replaced "
-            f"this member's. {advice}"
-        ]
+            logger.warning(
+                "The frozen parameter %s had different values in %s, which replaced this member's. %s",
+                list_some(replaced, 1),
+                source,
+                "It is shared and saved from now on." if self.verify else advice,
+            )
+        return equal

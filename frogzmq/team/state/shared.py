@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
@@ -32,8 +31,6 @@ from frogzmq.team.state.preflight import (
     schedulers_left_out,
     unsaved_parameters,
 )
-
-logger = logging.getLogger(__name__)
 
 REQUIRES_GRAD_KEY = "requires grad"  # the names of the parameters that are not frozen
 
@@ -270,7 +267,6 @@ class SharedState:
         omitted = self.base.check(state, own, source)
         with _reporting_mismatch(source, "model"):
             model_state = fit_model_state(self.model, state["model"], omitted)
-        equal, warnings = self.base.compare(model_state, own, source)
         # The parts that are cheap to restore are loaded first.
         order = sorted(self.parts, key=lambda name: (name == "model", not self._is_restorable(name)))
         with self._restoring_on_error():
@@ -283,13 +279,12 @@ class SharedState:
                         self._match_functions(name, state, source)
                         part.load_state_dict(deepcopy(state[name]))  # it would keep the state's lists
                     elif name == "model":
+                        equal = self.base.compare(model_state, own, source)
                         load_model_state(part, model_state, omitted | (equal & self.base.quantized))
                     else:
                         part.load_state_dict(with_own_devices(state[name], part))
         unsaved = state.get(METADATA_KEY, {}).get("parameters", {})
         copy_all((weight, unsaved[name]) for name, weight in self._unsaved.items() if name in unsaved)
-        for text in warnings:
-            logger.warning("%s", text)
         self.model.zero_grad()
         if REQUIRES_GRAD_KEY in state:
             trainable = set(map(plain_name, state[REQUIRES_GRAD_KEY]))
