@@ -19,6 +19,14 @@ INITIAL_CAPACITY_BYTES = 256
 _SIZE_BYTES = 4
 
 
+def all_gather(group: GroupHandle, data: bytes, size: int) -> list[bytes]:
+    """Return each rank's data, which is cut or padded with spaces to this size."""
+    own = np.frombuffer(data[:size].ljust(size), np.uint8)
+    rows = np.empty((group.size, size), np.uint8)
+    group.post(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (size,)), own, [rows.ravel()]).wait()
+    return [row.tobytes() for row in rows]
+
+
 class ReportGatherer:
     """Gathers one report from every rank of a group. All ranks must make the same calls.
 
@@ -36,7 +44,7 @@ class ReportGatherer:
             return [report]
         encoded = report.model_dump_json(exclude_defaults=True).encode()
         while True:
-            rows = self._all_gather(len(encoded).to_bytes(_SIZE_BYTES, "little") + encoded)
+            rows = all_gather(group, len(encoded).to_bytes(_SIZE_BYTES, "little") + encoded, self._capacity)
             sizes = [int.from_bytes(row[:_SIZE_BYTES], "little") for row in rows]
             if max(sizes) > JSON_BYTES:
                 raise WireError(f"A member's report has {max(sizes)} bytes, but the limit is {JSON_BYTES}.")
@@ -52,11 +60,3 @@ class ReportGatherer:
             ]
         except ValidationError as error:
             raise WireError(f"A member's report is malformed: {error.errors()[0]['msg']}.") from None
-
-    def _all_gather(self, data: bytes) -> list[bytes]:
-        capacity = self._capacity
-        own = np.frombuffer(data[:capacity].ljust(capacity), np.uint8)
-        rows = np.empty((self._group.size, capacity), np.uint8)
-        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (capacity,))
-        self._group.post(descriptor, own, [rows.reshape(-1)]).wait()
-        return [row.tobytes() for row in rows]

@@ -26,7 +26,6 @@ from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.diloco.streaming import StreamingDiLoCo
 from frogzmq.algorithms.report import Report
 from frogzmq.algorithms.speed import SpeedSource, measured_speed
-from frogzmq.base.types import Descriptor, OpKind, ReduceOp
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.team import (
     LEASE_SPANS,
@@ -39,6 +38,7 @@ from frogzmq.fabric.wire.team import (
 from frogzmq.team import schedule
 from frogzmq.team.diloco import rules
 from frogzmq.team.diloco.leases import BatchLeases
+from frogzmq.team.gather import all_gather
 from frogzmq.team.protocol.events import View
 from frogzmq.team.state.content import Content
 
@@ -191,7 +191,8 @@ class DiLoCoExchange:
         notices = self._exchange_notices(group, first_in_view, keep_waiting)
         if notices is None:
             return None
-        reports = _all_gather_reports(group, self._own_report(notices, position))
+        own = self._own_report(notices, position).model_dump_json().encode()
+        reports = [OuterReport.model_validate_json(row) for row in all_gather(group, own, REPORT_BYTES)]
         outcome = self._compute_outcome(group, view, position, reports)
         self._record(reports, view, exchanged=outcome.value["rows"] is not None)
         return outcome
@@ -354,10 +355,3 @@ class DiLoCoExchange:
             self.shares = {name: report.steps for name, report in named}
             missing = [r.rank if r.rank >= 0 else rank for rank, r in enumerate(reports) if not r.steps]
             self._report.add(len(reports) - len(missing), len(missing), tuple(sorted(missing)))
-
-
-def _all_gather_reports(group: GroupHandle, report: OuterReport) -> list[OuterReport]:
-    own = np.frombuffer(report.model_dump_json().encode().ljust(REPORT_BYTES), np.uint8)
-    rows = np.empty((group.size, REPORT_BYTES), np.uint8)
-    group.post(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", own.shape), own, [rows.ravel()]).wait()
-    return [OuterReport.model_validate_json(row.tobytes()) for row in rows]
