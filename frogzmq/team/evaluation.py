@@ -118,7 +118,7 @@ class Evaluation:
                         self._parts = [own for own in self._parts if own[0] != spans]
             if not missing:
                 return self._combine(accepted, group if group.size > 1 else None)
-            speeds = [report.speed for report in reports]
+            speeds = [schedule.Pace(report.speed) for report in reports]
             share = schedule.assign(missing, schedule.count(missing), speeds, 0)[group.rank]
             if share:
                 self._parts = [*self._parts, (share, self._evaluate(share, notify))]

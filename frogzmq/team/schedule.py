@@ -49,8 +49,7 @@ class Pace(NamedTuple):
         return min(self.speed, self.micro_batch_size / self.fixed_s) if self.fixed_s else self.speed
 
 
-Speeds: TypeAlias = Sequence[Pace | float]
-"""The pace of each rank. A number is the speed of a member without a fixed cost."""
+Paces: TypeAlias = Sequence[Pace]  # by rank
 
 
 def name_of(*parts: object) -> str:
@@ -119,13 +118,8 @@ def reported_paces(reports: Sequence[StepReport]) -> list[Pace]:
     ]
 
 
-def as_paces(speeds: Speeds) -> list[Pace]:
-    return [speed if isinstance(speed, Pace) else Pace(speed) for speed in speeds]
-
-
-def assumed_paces(speeds: Speeds) -> list[Pace]:
+def assumed_paces(paces: Paces) -> list[Pace]:
     """Replace the speeds that are 0, which means unknown, with a cautious guess."""
-    paces = as_paces(speeds)
     guess = UNMEASURED_SPEED_FACTOR * min((pace.top_speed for pace in paces if pace.speed), default=1.0)
     return [pace if pace.speed else Pace(guess) for pace in paces]
 
@@ -166,7 +160,7 @@ class Workload:
         return best
 
 
-def shares(total: int, speeds: Speeds, min_share: int) -> list[int]:
+def shares(total: int, speeds: Paces, min_share: int) -> list[int]:
     """Divide ``total`` samples so that the last member finishes as early as possible.
 
     A speed of 0 means unknown. Every member gets at least ``min_share`` samples. If there are too few samples
@@ -176,7 +170,7 @@ def shares(total: int, speeds: Speeds, min_share: int) -> list[int]:
 
 
 @lru_cache(maxsize=16)  # most steps use the speeds of the previous one
-def _shares(total: int, speeds: tuple[Pace | float, ...], min_share: int) -> tuple[int, ...]:
+def _shares(total: int, speeds: tuple[Pace, ...], min_share: int) -> tuple[int, ...]:
     paces = assumed_paces(speeds)
     least = min_share or 1
     ranks = sorted(
@@ -199,17 +193,16 @@ def _shares(total: int, speeds: tuple[Pace | float, ...], min_share: int) -> tup
     return tuple(sizes.get(rank, 0) for rank in range(len(paces)))
 
 
-def rebalance(batch_size: int, current: Speeds, measured: Speeds, min_share: int) -> Speeds:
+def rebalance(batch_size: int, current: Paces, measured: Paces, min_share: int) -> Paces:
     """Return the speeds by which to divide the next batches: ``measured`` if that helps, else ``current``."""
-    paces = as_paces(measured)
 
-    def step_time(speeds: Speeds) -> float:
-        pairs = zip(shares(batch_size, speeds, min_share), paces, strict=True)
+    def step_time(speeds: Paces) -> float:
+        pairs = zip(shares(batch_size, speeds, min_share), measured, strict=True)
         return max((pace.seconds(share, share) for share, pace in pairs if pace.speed), default=0.0)
 
     # No division is faster than one in exact proportion to the speeds, whose time is cheap to compute.
     current_time = step_time(current)
-    top_speeds = [pace.top_speed for pace in paces]
+    top_speeds = [pace.top_speed for pace in measured]
     if all(top_speeds) and current_time <= REBALANCE_GAIN * batch_size / math.fsum(top_speeds):
         return current
     return measured if current_time > REBALANCE_GAIN * step_time(measured) else current
@@ -224,7 +217,7 @@ def step_size(pool: Spans, batch_size: int, min_share: int) -> int:
     return size
 
 
-def distribute(costs: Sequence[float], size: int, speeds: Speeds, forced: Sequence[int] = ()) -> list[int]:
+def distribute(costs: Sequence[float], size: int, speeds: Paces, forced: Sequence[int] = ()) -> list[int]:
     """Return a rank for each piece of work: the one that would finish it first, from the costliest down.
 
     A piece has ``size`` samples. The ranks in ``forced`` each get one of the cheapest, however slow they are.
@@ -243,7 +236,7 @@ def distribute(costs: Sequence[float], size: int, speeds: Speeds, forced: Sequen
 
 
 def assign(
-    pool: Spans, batch_size: int, speeds: Speeds, min_share: int, held: Sequence[Spans] = ()
+    pool: Spans, batch_size: int, speeds: Paces, min_share: int, held: Sequence[Spans] = ()
 ) -> list[Spans]:
     """Return each member's samples for the next step. ``pool`` must end where the data ends.
 

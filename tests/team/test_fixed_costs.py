@@ -86,11 +86,11 @@ def test_similar_members_get_equal_shares(total, other_fixed_s):
 
 
 def test_if_there_are_too_few_samples_the_member_with_the_longest_reads_gets_none():
-    assert schedule.shares(1, [DISK_BOUND, 10.0], 1) == [0, 1]
+    assert schedule.shares(1, [DISK_BOUND, Pace(10.0)], 1) == [0, 1]
 
 
 def test_an_unmeasured_member_is_not_assumed_to_outrun_a_disk_bound_one():
-    assert schedule.shares(10, [DISK_BOUND, 0.0], 1) == [8, 2]
+    assert schedule.shares(10, [DISK_BOUND, Pace(0.0)], 1) == [8, 2]
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,16 @@ from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.team import schedule
 
 
+def paces(*speeds: float) -> list[schedule.Pace]:
+    return [schedule.Pace(speed) for speed in speeds]
+
+
 def test_local_batch_sizes_are_proportional_to_speed() -> None:
-    assert schedule.shares(256, [4, 2, 1, 1], 1) == [128, 64, 32, 32]
-    assert schedule.shares(256, [1000, 1], 2) == [254, 2]
-    assert schedule.shares(3, [1, 2, 3], 2) == [0, 0, 3]
-    assert schedule.rebalance(256, [1, 1], [100, 102], 1) == [1, 1]
-    assert schedule.rebalance(256, [1, 1], [100, 120], 1) == [100, 120]
+    assert schedule.shares(256, paces(4, 2, 1, 1), 1) == [128, 64, 32, 32]
+    assert schedule.shares(256, paces(1000, 1), 2) == [254, 2]
+    assert schedule.shares(3, paces(1, 2, 3), 2) == [0, 0, 3]
+    assert schedule.rebalance(256, paces(1, 1), paces(100, 102), 1) == paces(1, 1)
+    assert schedule.rebalance(256, paces(1, 1), paces(100, 120), 1) == paces(100, 120)
 
 
 @given(st.integers(1, 200), st.integers(2, 40), st.integers(1, 2), st.integers())
@@ -28,7 +32,7 @@ def test_each_sample_is_used_once_per_epoch_despite_failures(
     rng = random.Random(seed)
     while not position.epoch:
         pool = schedule.without(position.pool, [(samples, UNBOUNDED_END)])
-        speeds = [rng.choice([0, 1, 3, 500]) for _ in range(rng.randint(1, 6))]
+        speeds = [schedule.Pace(rng.choice([0, 1, 3, 500])) for _ in range(rng.randint(1, 6))]
         assigned = schedule.assign(pool, batch, speeds, min_share)
         assert all(
             schedule.count(spans) >= min(min_share, schedule.count(pool)) for spans in assigned if spans
@@ -36,7 +40,7 @@ def test_each_sample_is_used_once_per_epoch_despite_failures(
         if rng.random() < 0.5:
             held = [spans or schedule.first(pool, min_share) for spans in assigned]
             held = rng.sample(held, rng.randint(1, len(held))) + [[]] * rng.randint(0, 2)
-            assigned = schedule.assign(pool, batch, [1] * len(held), min_share, held)
+            assigned = schedule.assign(pool, batch, paces(1) * len(held), min_share, held)
             assert all(
                 current in ([], previous)
                 for current, previous in zip(assigned, held, strict=True)

@@ -21,6 +21,7 @@ from frogzmq.team.gradients.speedup import SpeedupMeter, slow_member
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, View
 from frogzmq.team.protocol.planner import PiecePlanner
+from frogzmq.team.schedule import Pace
 
 
 class Samples:
@@ -54,7 +55,7 @@ def step_times(speeds_at, steps, samples):
             max(samples.cost(0, spans) / speed for spans, speed in zip(assigned, speeds, strict=True))
         )
         measured = [new if spans else old for spans, old, new in zip(assigned, measured, speeds, strict=True)]
-        planner.complete_step(measured)
+        planner.complete_step([Pace(speed) for speed in measured])
     return times
 
 
@@ -286,6 +287,6 @@ def test_a_member_is_not_blamed_for_milliseconds_of_a_long_step():
 
 
 def test_a_member_that_helps_is_not_called_slow():
-    assert slow_member([100.0, 20.0], 8, 1) is None
-    assert slow_member([100.0, 0.0], 8, 1) is None
-    assert slow_member([100.0, 100.0], 8, 8) is None
+    assert slow_member([Pace(100.0), Pace(20.0)], 8, 1) is None
+    assert slow_member([Pace(100.0), Pace(0.0)], 8, 1) is None
+    assert slow_member([Pace(100.0), Pace(100.0)], 8, 8) is None

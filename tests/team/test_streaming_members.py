@@ -107,7 +107,7 @@ def test_a_scripted_speed_replaces_all_measurements(monkeypatch):
 
 
 def test_a_share_of_one_sample_grows_to_a_micro_batch_despite_imperfect_overlap(member):
-    speeds = [0.5, 10.0]
+    speeds = [Pace(0.5), Pace(10.0)]
     for _ in range(12):
         samples, _ = schedule.shares(24, speeds, 1)
         sizes = [schedule.count(part) for part in schedule.split([(0, samples)], MICRO)]
@@ -115,7 +115,7 @@ def test_a_share_of_one_sample_grows_to_a_micro_batch_despite_imperfect_overlap(
         # Each pass reads for 0.5 s. The backward pass computes twice as long as the forward pass.
         elapsed_s = sum(max(each / 3, 0.5) + max(each * 2 / 3, 0.5) + 0.05 for each in computed)
         pace = member.step(samples, elapsed_s, elapsed_s - sum(computed), len(sizes))
-        speeds = schedule.rebalance(24, speeds, [pace, 10.0], 1)
+        speeds = schedule.rebalance(24, speeds, [pace, Pace(10.0)], 1)
     assert samples == MICRO
 
 

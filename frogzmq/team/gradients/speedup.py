@@ -8,7 +8,7 @@ from statistics import median
 from typing import NamedTuple
 
 from frogzmq.fabric.wire.team import StepReport
-from frogzmq.team.schedule import Speeds, as_paces
+from frogzmq.team.schedule import Paces
 
 WARM_UP_STEPS = 3  # in a new view, members are measured and their shares still change
 MIN_STEPS = 5  # after the warm-up, before the speedup is reported
@@ -97,14 +97,13 @@ class SpeedupMeter:
 
 
 def slow_member(
-    speeds: Speeds, batch_size: int, smallest_share: int, step_s: float = 0.0
+    paces: Paces, batch_size: int, smallest_share: int, step_s: float = 0.0
 ) -> tuple[int, float] | None:
     """Return a rank whose smallest share makes the steps much longer than without it, and by what factor.
 
     ``step_s`` is the measured duration of a step, if it is known. The speeds cover only the forward and
     backward passes. If those are a small part of the step, even equal members can differ widely in them.
     """
-    paces = as_paces(speeds)
     if len(paces) == 1 or not all(pace.speed for pace in paces):
         return None
     least_s = [pace.seconds(smallest_share, smallest_share) for pace in paces]

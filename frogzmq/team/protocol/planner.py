@@ -10,7 +10,7 @@ from typing import Protocol
 
 from frogzmq.team import schedule
 from frogzmq.team.protocol.events import View
-from frogzmq.team.schedule import Spans, Speeds
+from frogzmq.team.schedule import Pace, Paces, Spans
 
 # An idle member gets work now and then, so that its speed is measured again. Together, these steps may delay
 # the team by this fraction of its time.
@@ -28,7 +28,7 @@ class Planner(Protocol):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         """Return each member's samples for a later step, assuming that the speeds stay the same."""
 
-    def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
+    def complete_step(self, measured_speeds: Paces, pinned: Sequence[Spans] = ()) -> None:
         """End a step. A rank that has ``pinned`` samples gets exactly those in the next one."""
 
 
@@ -36,7 +36,7 @@ class SharePlanner(Planner):
     """Gives every member a run of consecutive samples, so that all finish as early as possible."""
 
     def __init__(self, view: View, batch_size: int, min_share: int) -> None:
-        self._speeds: Speeds = [member.beat.performance.speed for member in view.members]
+        self._speeds: Paces = [Pace(member.beat.performance.speed) for member in view.members]
         self._held = [member.status.held for member in view.members]
         self._batch_size = batch_size
         self._min_share = min_share
@@ -47,7 +47,7 @@ class SharePlanner(Planner):
     def forecast(self, epoch: int, pool: Spans) -> list[Spans]:
         return schedule.assign(pool, self._batch_size, self._speeds, self._min_share)
 
-    def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
+    def complete_step(self, measured_speeds: Paces, pinned: Sequence[Spans] = ()) -> None:
         self._speeds = schedule.rebalance(self._batch_size, self._speeds, measured_speeds, self._min_share)
         self._held = list(pinned)
 
@@ -72,12 +72,12 @@ class PiecePlanner(Planner):
         self._pieces = pieces
         # Fixed costs count all pieces as this large, because a smaller whole micro-batch has the same one.
         self._size = pieces.typical_sizes()[0]
-        self._speeds: Speeds = [member.beat.performance.speed for member in view.members]
-        self._measured: Speeds = self._speeds  # the plans follow these only if that helps
+        self._speeds: Paces = [Pace(member.beat.performance.speed) for member in view.members]
+        self._measured: Paces = self._speeds  # the plans follow these only if that helps
         self._held = [member.status.held for member in view.members]
         self._statuses = [member.status for member in view.members]
         self._ranks = range(len(view.members))
-        self._missing_measurements = [0 if speed else FIRST_MEASUREMENTS for speed in self._speeds]
+        self._missing_measurements = [0 if pace.speed else FIRST_MEASUREMENTS for pace in self._speeds]
         self._idle_steps = [0] * len(self._ranks)
         self._idle_s = [0.0] * len(self._ranks)
         self._costs: list[float] = []  # of the current step's pieces
@@ -162,12 +162,12 @@ class PiecePlanner(Planner):
 
         return [rank for rank in idle if self._missing_measurements[rank] or is_due(rank)]
 
-    def complete_step(self, measured_speeds: Speeds, pinned: Sequence[Spans] = ()) -> None:
+    def complete_step(self, measured_speeds: Paces, pinned: Sequence[Spans] = ()) -> None:
         self._measured = measured_speeds
         self._held = list(pinned)
         planned_s = self._step_time(schedule.distribute(self._costs, self._size, self._speeds))
         best_s = self._step_time(schedule.distribute(self._costs, self._size, measured_speeds))
-        has_guesses = not all(pace.speed for pace in schedule.as_paces(self._speeds))
+        has_guesses = not all(pace.speed for pace in self._speeds)
         if planned_s > schedule.REBALANCE_GAIN * best_s or has_guesses:
             self._speeds = measured_speeds
         for rank, spans in enumerate(self._assigned):
