@@ -453,8 +453,7 @@ class TeamMember:
                 return self._form_group(view)
             case events.FetchResults(transfer, position):
                 self.exchange_s = 0.0
-                self._fetcher.connect(transfer)
-                results = self._fetcher.fetch_results(position)
+                results = self._fetcher.fetch_results(transfer, position)
                 return events.ResultsFetched(results, self._fetcher.connected_donors)
             case events.FetchState():
                 sources = [self._checkpoint.chunk] if self._checkpoint else []
@@ -493,21 +492,18 @@ class TeamMember:
             return events.GroupFailed(str(error))
         setups = self._setups_of(view)
         if self._choice is not None:
-            self._choice.add_members(setups.values())
-        is_compared = all(are_comparable(self._plan.setup, setup) for setup in setups.values())
+            self._choice.add_members(setups)
+        is_compared = all(are_comparable(self._plan.setup, setup) for setup in setups)
         if self._plan.is_probed and view.rank == 0 and not is_compared:
             self.log_once(NOT_COMPARED)
         return events.GroupFormed()
 
-    def _setups_of(self, view: View) -> dict[str, Setup]:
-        """Return the setups of the other members, by name."""
+    def _setups_of(self, view: View) -> list[Setup]:
+        """Return the known setups of the other members."""
+        runs = [member.beat.experiment for member in view.members if member.beat.id != self.id]
         with self._driver.lock:
             known = self._machine.roster.setups
-            return {
-                str(member): known.get(member.beat.experiment.setup)
-                for member in view.members
-                if member.beat.id != self.id and not known.missing(member.beat.experiment)
-            }
+            return [known.get(run.setup) for run in runs if not known.missing(run)]
 
     def _run_exchange(self, view: View, exchange: ExchangeFunction) -> Completion:
         try:

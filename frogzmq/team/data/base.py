@@ -37,9 +37,9 @@ class Source(ABC):
     prefetches_across_epochs: bool  # nothing that the script does between epochs can change a batch
     is_in_memory: bool  # loading runs no user code and no I/O, so it cannot hang or kill the process
 
-    @abstractmethod
     def add_to_seed(self, order_seed: int) -> None:
         """From now on, draw the order from the sum of the script's seed and the run's ``order_seed``."""
+        self._order.add_to_seed(order_seed)
 
     @abstractmethod
     def epoch_size(self, position: Position, limit: int) -> int:

@@ -52,9 +52,6 @@ class IndexedSource(Source):
         is_plain = type(dataset) in (TensorDataset, torch.Tensor, np.ndarray, list)
         self.is_in_memory = is_plain and not self.has_workers and options.get("collate_fn") is None
 
-    def add_to_seed(self, order_seed: int) -> None:
-        self._order.add_to_seed(order_seed)
-
     def epoch_size(self, position: Position, limit: int) -> int:
         ends = self._order.batch_ends(position.epoch)
         return self.length if ends is None else int(ends[-1])

@@ -283,7 +283,10 @@ class GradientLoop(TrainingLoop):
         batch = self._selector.for_replay(position, cast(Content, step.result), step.attempt)
         # A later attempt reads the weights, because the loop may have skipped the batch for its loss.
         if self._streams and batch.spans and step.attempt == 0:
-            self._logger.log_placeholder_weights()
+            self.member.log_once(
+                "This member replays steps without reading its streamed weights. In those steps, the loss "
+                "that the script computes for its placeholder batch is meaningless."
+            )
             for stream in self._streams:
                 self._placeholder_weights.enter_context(stream.placeholders())
         return self._start_batch(batch, self._selector.forecast_replays(self.member.results_to_replay), 1.0)

@@ -104,13 +104,6 @@ class StepLogger:
             self._topics.add(topic)
             self._log(text, routine=routine)
 
-    def log_placeholder_weights(self) -> None:
-        self._log_once(
-            "placeholder weights",
-            "This member replays steps without reading its streamed weights. In those steps, the loss that "
-            "the script computes for its placeholder batch is meaningless.",
-        )
-
     def log_division(self, steps: ViewSteps) -> None:
         """Log what follows from the way in which a new view divides its steps."""
         batcher = steps.batcher

@@ -56,12 +56,6 @@ class StateFetcher:
         with self._driver.lock:
             return frozenset(self._donors)
 
-    def connect(self, transfer: Transfer) -> None:
-        with self._driver.lock:
-            if transfer is not self._transfer:
-                self._transfer = transfer
-                self._donors = {member.beat.id: member for member in transfer.donors}
-
     def check_donors(self) -> None:
         """Stop waiting for donors that have failed, stalled or left. Hold the driver's lock."""
         backlog = self._driver.machine.backlog
@@ -70,8 +64,12 @@ class StateFetcher:
                 del self._donors[donor_id]
                 self._interrupt.set()
 
-    def fetch_results(self, position: Position) -> list[Content] | None:
+    def fetch_results(self, transfer: Transfer, position: Position) -> list[Content] | None:
         """Return the results after ``position``: an empty list if the donors were lost, None if not kept."""
+        with self._driver.lock:
+            if transfer is not self._transfer:
+                self._transfer = transfer
+                self._donors = {member.beat.id: member for member in transfer.donors}
         replies = self._request_offers("steps", lineage=position.lineage)
         self._upcoming_step = max([position.step, *(reply.soon for reply in replies.values())])
         offers = self._read_manifests(replies)
