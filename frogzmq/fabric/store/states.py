@@ -121,6 +121,18 @@ def subtree(tree: Any, *keys: str) -> Any:
     return tree
 
 
+def tensor_paths(tree: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], int]]:
+    """Yield the keys that lead to each tensor of a tree, and the tensor's index."""
+    match tree:
+        case ["tensor", index]:
+            yield path, index
+        case ["array" | "scalar", inner]:
+            yield from tensor_paths(inner, path)
+        case _:
+            for key, child in children(tree).items():
+                yield from tensor_paths(child, (*path, key))
+
+
 def named_tensors(state: StateManifest, *keys: str) -> dict[str, TensorEntry]:
     """Return the tensors in ``state[keys[0]][keys[1]]...``. The keys of nested values are joined with dots.
 
@@ -128,21 +140,11 @@ def named_tensors(state: StateManifest, *keys: str) -> dict[str, TensorEntry]:
         ConfigError: If two tensors have the same name.
         WireError: If the tree is malformed.
     """
-
-    def walk(tree: Any, path: tuple[str, ...]) -> Iterator[tuple[str, TensorEntry]]:
-        match tree:
-            case ["array" | "scalar", inner]:
-                yield from walk(inner, path)
-            case ["tensor", int(index)] if 0 <= index < len(state.tensors):
-                yield ".".join(path) or "tensor", state.tensors[index]
-            case ["tensor", index]:
-                raise WireError(f"The structure of the state is malformed: there is no tensor {index!r}.")
-            case _:
-                for key, child in children(tree).items():
-                    yield from walk(child, (*path, key))
-
     tensors: dict[str, TensorEntry] = {}
-    for name, entry in walk(subtree(state.tree, *keys), ()):
+    for path, index in tensor_paths(subtree(state.tree, *keys)):
+        if not (isinstance(index, int) and 0 <= index < len(state.tensors)):
+            raise WireError(f"The structure of the state is malformed: there is no tensor {index!r}.")
+        name, entry = ".".join(path) or "tensor", state.tensors[index]
         if tensors.setdefault(name, entry) is not entry:
             raise ConfigError(f"Two tensors of the state would both be named {name}. Rename one of them.")
     return tensors

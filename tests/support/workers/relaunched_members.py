@@ -113,6 +113,9 @@ class Member:
             for name in self._env:
                 del os.environ[name]
 
+    def _note(self, text, *, routine=False):
+        self._log.append(text)
+
     def _open_checkpoint(self):
         if self._front_end is FrontEnd.TEAM:
             return Checkpoint("out/ckpt")
@@ -140,17 +143,17 @@ class Member:
             self.weights = Weights(noise)
             self._training = training.Training(self._process, launch, folder)
             request = Request(launch, Resume.DEFAULT, self.setup, "rows")
-            self._choice = DirectoryChoice(folder, self._process, request, self._training)
-            self._log += [message.text for message in self._choice.open("team", has_state=False)]
+            self._choice = DirectoryChoice(folder, self._process, request, self._training, self._note)
+            self._choice.open("team", has_state=False)
             initial, run = Position(data="rows"), self._choice.decision.run
             self.position = find_start(
-                self.weights, self.setup, initial, self._checkpoint, None, run=run
+                self.weights, self.setup, initial, self._checkpoint, None, self._note, run=run
             ).position
             self._training.report(self.position)
 
     def begin(self, position):
         """Begin the first step, in a team that is at ``position``."""
-        self._log += [message.text for message in self._choice.settle(position)]
+        self._choice.settle(position)
 
     def experiment(self, setups):
         position = self.position

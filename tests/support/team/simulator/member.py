@@ -15,13 +15,13 @@ from frogzmq.base.types import PeerId
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, Mismatch, RankLost
 from frogzmq.fabric.wire.messages.base import Identity
 from frogzmq.fabric.wire.messages.heartbeats import Batching, Heartbeat, Startup, StopRequest
-from frogzmq.fabric.wire.team import UNBOUNDED_END, Position, Setup
+from frogzmq.fabric.wire.team import UNBOUNDED_END, Position, Setup, StepReport
 from frogzmq.team import schedule
 from frogzmq.team.protocol import events
 from frogzmq.team.protocol.encodings import GradientSize
 from frogzmq.team.protocol.events import MemberInfo, Transfer, View
 from frogzmq.team.protocol.machine import MemberMachine, Rules
-from frogzmq.team.protocol.payoff import Payoff, Timing
+from frogzmq.team.protocol.payoff import Payoff
 from frogzmq.team.protocol.planner import FIRST_MEASUREMENTS, PiecePlanner, Planner, SharePlanner
 from frogzmq.team.protocol.requirements import MachineRange
 from frogzmq.team.protocol.timeouts import Timeouts
@@ -351,9 +351,9 @@ class SimMember:
         yield self._rng.uniform(0.01, 0.2)
 
         def remaining() -> list[SimMember]:
-            problem = self.machine.backlog.donor_problem
+            can_fetch = self.machine.backlog.can_fetch
             return [
-                self._team.members[donor.beat.id] for donor in transfer.donors if not problem(transfer, donor)
+                self._team.members[donor.beat.id] for donor in transfer.donors if can_fetch(transfer, donor)
             ]
 
         def answering() -> list[SimMember]:
@@ -406,10 +406,17 @@ class SimMember:
         is_local = any(self._site_of(donor.host) == self._site_of(self.host) for donor in donors)
         return 0.0 if is_local else self.link_s / DOWNLINK_FACTOR
 
-    def _timing(self) -> Timing:
+    def _timing(self) -> StepReport:
         speed = self._speed if self._measurements else 0.0
         uplink = GRADIENT_BITS / self.link_s if self.link_s else FAST_UPLINK
-        return Timing(speed, self._step_s, self._waited_s, uplink, self.machine.follower.may_follow)
+        return StepReport(
+            check=0,
+            speed=speed,
+            step_s=self._step_s,
+            waited_s=self._waited_s,
+            uplink=uplink,
+            may_follow=self.machine.follower.may_follow,
+        )
 
     # ------------------------------------------------------------------------------------- the exchange
     def _exchange(self, view: View, request: events.Request) -> Activity[events.Completion]:
@@ -449,12 +456,12 @@ class SimMember:
         updates = not all(part.skipped for part in gathered)
         return events.Exchanged(Snapshot(after, history, updates, max(part.stop for part in gathered)))
 
-    def _complete_step(self, view: View, timings: list[Timing], exchange_started_at: float) -> None:
+    def _complete_step(self, view: View, timings: list[StepReport], exchange_started_at: float) -> None:
         assert self._planner is not None
         assert self._payoff is not None
         now = self._world.now
         self._step_s, self._waited_s = now - self._exchanged_at, now - exchange_started_at
         self._exchanged_at = now
-        self._planner.complete_step([timing.speed for timing in timings])
+        self._planner.complete_step(schedule.reported_paces(timings))
         if choice := self._payoff.record(timings, self._sites(view)):
             self.dispatch(events.FollowersChosen(choice))

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from frogzmq.errors import InternalError
-from frogzmq.fabric.wire.team import Position
+from frogzmq.fabric.wire.team import Position, StepReport
 from frogzmq.team import schedule
-from frogzmq.team.protocol.payoff import Timing
 from frogzmq.team.schedule import Spans
 
 
@@ -56,7 +55,7 @@ class Contribution(NamedTuple):
     is_evaluation: bool
     computed: Spans
     skipped: bool
-    timing: Timing
+    timing: StepReport
     stop: int
 
 
