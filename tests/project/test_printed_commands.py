@@ -27,7 +27,7 @@ CHECKED = {
     "base/platform/portable/files_windows.py": {"grant"},
     "cli/model.py": {"command", "' '.join(missing)"},
     "cli/pairing.py": {"command"},
-    "cli/service.py": {"name"},
+    "cli/service.py": {"' '.join(map(short_name, units))", "name"},
     "cli/store.py": {"manifest.digest[:SHOWN_DIGEST_CHARS]"},
     "fabric/client/lifecycle.py": {"unit.name"},
     "fleet/install/systemd.py": {"short_name(unit)"},

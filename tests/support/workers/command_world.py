@@ -201,7 +201,7 @@ class CommandWorld(SweepWorld):
         self.current = worker
         return worker.handle(self.launchers[0], request)
 
-    def _download_results(self, client, store, digest, sources, use):
+    def _download_results(self, client, store, digest, sources, use, max_bytes):
         if store.entry(digest) is None:
             reachable = [self.by_id[source.peer] for source in sources]
             reachable = [worker for worker in reachable if worker not in self.offline]
