@@ -87,7 +87,10 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
     elif any(answer["receipts"] for answer in answers):
         out.print(Text("No differences found.", style="green"))
     else:
-        out.print("No receipts. Start the job with FROGZMQ_RECEIPTS=1 or frogzmq.Options(receipts=True).")
+        out.print(
+            "No receipts. Start the job with FROGZMQ_RECEIPTS=1 or frogzmq.Options(receipts=True). A Team "
+            "keeps none, because it compares its members' states by itself."
+        )
     return difference
 
 
