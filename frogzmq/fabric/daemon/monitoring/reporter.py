@@ -107,13 +107,17 @@ class Reporter:
         """Return the part of the report that describes the job in which ``partner`` takes part."""
         report = self._cached_report
         may_see = partial(self._core.authorization.may_see_process, partner)
-        gids = {group.gid_hex for group in self._core.groups.values() if partner in group.host_of}
+        groups = [group for group in self._core.groups.values() if partner in group.host_of]
+        gids = {group.gid_hex for group in groups}
+        machines = {peer for group in groups for peer in group.host_of}
         return MachineReport(
             load=report.load,
             counters={},
             links=[link for link in report.links if link.peer == partner],
             processes=[process for process in report.processes if may_see(process.pid)],
             groups=[group for group in report.groups if group.gid in gids],
+            site=report.site,
+            neighbors=report.neighbors and [peer for peer in report.neighbors if peer in machines],
         )
 
     def _runs(self) -> dict[int, RunProgress]:

@@ -185,6 +185,23 @@ def test_a_partner_reads_only_what_its_job_shares_while_that_runs(lab, start_job
 
 
 @pytest.mark.integration
+def test_a_partner_sees_only_the_neighbors_that_are_in_its_job(lab):
+    fleet, owner = lab
+    partner = fleet.start()
+    partner_id, colleague_id = (peer.peek()["me"]["peer"] for peer in (partner, owner.colleague))
+
+    def neighbors_seen_by(reader):
+        machine = read_state_once(reader.runtime_dir)._machines.get(owner.who.peer)
+        return set(machine.report.neighbors or ()) if machine else set()
+
+    with ExitStack() as job:
+        form_group(job, owner.peer, partner)
+        wait_until(lambda: neighbors_seen_by(owner.colleague) == {partner_id, colleague_id})
+        assert neighbors_seen_by(partner) == {partner_id}
+    partner.stop()
+
+
+@pytest.mark.integration
 def test_a_partner_cannot_join_another_team_by_its_name(lab):
     fleet, owner = lab
     partner = fleet.start(name="intruder")
