@@ -13,7 +13,7 @@ from frogzmq.cli.options import read_duration, read_gpu_memory
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import as_range
 from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fleet.commands import report_unknown_variables
+from frogzmq.fleet.commands import print_note, report_unknown_variables
 from frogzmq.integrations.programs.hooks import Hooks
 
 _FOR_THE_SCRIPT = "If the option is meant for the script, put it after the script's name."
@@ -100,9 +100,8 @@ def run(
     from frogzmq.fleet.remote.launcher.contents import CommandLine
     from frogzmq.fleet.remote.launcher.start.options import LaunchOptions
 
-    line = CommandLine(
-        script, arguments or (), job.module, workers.share or (), workers.output, workers.env or ()
-    )
+    output = _last_output(workers.output)
+    line = CommandLine(script, arguments or (), job.module, workers.share or (), output, workers.env or ())
     options = LaunchOptions(
         on=",".join(workers.on),
         name=job.name,
@@ -166,3 +165,12 @@ def _read_choice(recovery: run_options.RecoveryOptions, program: run_options.Pro
             f"have. {_FOR_THE_SCRIPT}"
         )
     return choice
+
+
+def _last_output(outputs: list[str] | None) -> str | None:
+    if outputs and len(set(outputs)) > 1:
+        print_note(
+            f"frogzmq run: warning: --output was given {len(outputs)} times, and only {outputs[-1]} is "
+            "brought back. Let the script write all its results into one directory."
+        )
+    return outputs[-1] if outputs else None

@@ -84,7 +84,7 @@ class WorkerOptions(NamedTuple):
         ),
     ] = None
     output: Annotated[
-        str | None,
+        list[str] | None,
         Option(
             metavar="PATH",
             help="The directory or file in the working directory that the script writes. It is shipped if it "

@@ -81,7 +81,16 @@ class Connection:
         lines = [options.known_python, python, _LOADER, len(bundle), json.dumps(asdict(options))]
         lines.append("; ".join(login_shell.SCRIPT.splitlines()))
         self._send("".join(f"{line}\n" for line in lines).encode() + bundle)
-        self._receive(3 * INSTALL_TIMEOUT_S)
+        try:
+            self._receive(3 * INSTALL_TIMEOUT_S)
+        except ConfigError as error:
+            settings = self._target.read_settings()
+            if "remoteforward" not in settings and settings.get("forwardagent", "no") == "no":
+                raise
+            raise ConfigError(
+                f"{error}\nfrogzmq disables the forwardings of your SSH configuration. If pip needs them, "
+                f"keep `ssh {self._target}` open in another terminal, or install the packages by hand."
+            ) from None
         threading.Thread(target=self._send_heartbeats, name="frogzmq-heartbeat", daemon=True).start()
 
     def call(self, step: str, **arguments: Any) -> Any:

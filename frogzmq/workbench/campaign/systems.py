@@ -9,6 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from frogzmq.base.text import plural
 from frogzmq.base.types import Mode, Order
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.config import suggestion
 from frogzmq.workbench.lab.layout import Congestion
 
 GLOO = "gloo"
@@ -76,7 +77,7 @@ def parse_system(name: str) -> System:
         return System(name=name, mode=mode, order=order or "machine")
     known = [GLOO, *MODES, *VARIANTS]
     raise ConfigError(
-        f"Unknown system {name!r} for --systems. Choose from: {', '.join(known)}. "
+        f"Unknown system {name!r} for --systems{suggestion(name, known)}. Choose from: {', '.join(known)}. "
         f"A mode can be followed by an order ({', '.join(ORDERS)}), as in auto:gloo."
     )
 

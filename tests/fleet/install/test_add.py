@@ -211,6 +211,7 @@ def test_a_worker_follows_its_owners_login(lab, wheel, has_systemd):
 def test_an_old_torch_counts_as_absent_unless_it_is_named(lab, wheel):
     laptop, ws1 = lab.laptop, lab["ws1"]
     laptop.make_environment("env", wheel)
+    laptop.write(".ssh/config", "RemoteForward 3128 localhost:3128\n")
     site = f".local/lib/python{PYTHON_VERSION}/site-packages"
     ws1.write(
         f"{site}/torch-2.1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: torch\nVersion: 2.1.0\n"
@@ -220,6 +221,7 @@ def test_an_old_torch_counts_as_absent_unless_it_is_named(lab, wheel):
     output = frogzmq(laptop, "add", "ws1", code=1)  # the lab's index has no torch
 
     assert re.search("Preparing frogzmq .*, torch==", output), output
+    assert "disables the forwardings" in output
     assert "Upgrade torch there" in frogzmq(laptop, "add", "ws1", "--python", "python3", code=1)
     assert contents(ws1.home / site) == before
 

@@ -168,6 +168,7 @@ for path in ("runs/1/model.pt", "red\x1b[31m", "out/good", "out/back\\slash\x1b[
     options = ("--on", "a", "--job", "my $job", "--output", "unused", "--output", "out")
     text = run(laptop, "run", *options, "train.py")
     name, job = next(iter(jobs(laptop).items()))
+    assert "only out is brought back" in text
     assert Path("runs/1/model.pt").read_text("utf-8") == "weights"
     assert "cannot be sent" in text
     assert "\x1b" not in text

@@ -30,7 +30,7 @@ def error_message(*arguments: str) -> str:
     ("arguments", "pattern"),
     [
         (["hommes"], r"Unknown layout 'hommes'\. .*known name: buildings, gigabit, homes"),
-        (["lan", "--systems", "gloo,shrad"], r"Unknown system 'shrad' for --systems\. Choose from: .*shard"),
+        (["lan", "--systems", "gloo,shrad"], r"Unknown system 'shrad' for --systems \(did you mean 'shard'"),
         (["lan", "--ranks-per-host", "1,0"], "Use numbers from 1 to 16"),
         (["lan", "--bucket-view", "maybe"], "Use on, off or on,off"),
         (["lan", "--systems", "every_k", "--steps", "6"], "every_k needs a multiple of 4"),
