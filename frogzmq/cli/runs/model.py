@@ -75,7 +75,7 @@ class Run(BaseModel):
     is_active: bool = Field(default=False, exclude=True)
     ended_at: float | None = Field(default=None, exclude=True)  # on workers, without the time in the queue
     place: SweepLine | None = Field(default=None, exclude=True)
-    written: list[str] | None = Field(default=None, exclude=True)  # its line in the sweep's file, if known
+    written: list[str] | None = Field(default=None, exclude=True)  # its arguments in the sweep file
     jobs: list[str] = Field(default=[], exclude=True)  # the names under which the peers know it
     metrics_directories: list[Path] = Field(default=[], exclude=True)  # the one with the latest step is last
 

@@ -33,6 +33,7 @@ from frogzmq.errors import RankLost
 from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.store.disk import Store
 from frogzmq.fabric.store.importing import add_path
+from frogzmq.fabric.wire.content import CUT_BYTES
 
 pytestmark = [pytest.mark.integration, pytest.mark.netns]
 
@@ -191,7 +192,7 @@ def test_stored_content_travels_through_a_relay_and_over_return_links(net: Net, 
             with StoreClient(peers[receiver].runtime_dir) as client:
                 assert client.fetch(manifest.digest) == manifest
             relayed.append(peers[2].peek()["fabric"]["relayed_bytes"])
-        assert relayed[1] < 1_000_000  # less than a chunk
+        assert relayed[1] < CUT_BYTES  # no chunk was relayed
         assert relayed[2] > 5_000_000  # it has no upper bound, because a late chunk is requested again
 
 

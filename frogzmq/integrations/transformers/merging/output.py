@@ -116,7 +116,7 @@ def _merged_parts(model: Any, blocks: list[str], steps: Steps) -> Iterator[dict[
 
 
 def _write_parts(model: Any, steps: Steps, directory: Path) -> list[Path]:
-    """Write each part of the model to a file of its own, and return those files."""
+    """Write each part of the model to a separate file, and return those files."""
     vars(model).pop("hf_quantizer", None)  # save_pretrained() would ask it for the whole state
     generation_config = getattr(model, "generation_config", None)
     if generation_config is not None:  # save_pretrained() refuses some settings that load and work
