@@ -72,6 +72,11 @@ class Weights:
         return []
 
 
+def _without_imported_modules():
+    """Keep each member from examining the thousands of modules that pytest has imported."""
+    return patch.object(ProjectFiles, "_imported", lambda files: files._modules)
+
+
 class Member:
     """The local launcher of a job on one worker, and its only process. ``log`` receives their messages."""
 
@@ -106,7 +111,7 @@ class Member:
                 patch.object(trainings, "print_status", self._log.append),
                 patch.object(sys, "argv", self._command),
                 patch.object(process, "_script", lambda: self._root / "train.py"),
-                patch.object(ProjectFiles, "_imported", lambda files: files._modules),  # saves time
+                _without_imported_modules(),
             ):
                 yield
         finally:
@@ -178,7 +183,8 @@ class Member:
 
     def save(self):
         self.begin(self.position)
-        position = self.position.model_copy(update=self._choice.describe())
+        with _without_imported_modules():
+            position = self.position.model_copy(update=self._choice.describe())
         self._checkpoint.save(Content(position, self.weights.read()))
         self.saved_step = position.step
 
