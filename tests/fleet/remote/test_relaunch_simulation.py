@@ -60,6 +60,13 @@ def test_a_job_that_is_stopped_while_its_worker_is_offline_may_have_results(tmp_
     assert simulate(tmp_path, seed)["suspend"]
 
 
+@pytest.mark.integration
+def test_the_last_member_may_leave_its_loop_after_another_has_crashed(tmp_path):
+    seen = simulate(tmp_path, 1351)
+    assert seen["crash"]
+    assert seen["loop that all members have left"]
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first_seed", range(0, 2000, 500))

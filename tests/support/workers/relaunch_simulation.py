@@ -61,7 +61,14 @@ class Launched:
     saved: dict = field(default_factory=dict)  # the latest checkpoint's step, by attempt and machine
     lost: Launched | None = None  # the job whose latest checkpoint it has not started from
     quitters: set = field(default_factory=set)  # the machines whose members have left their loop with code 0
-    trainers: dict = field(default_factory=dict)  # the machines that have joined, by attempt
+    trainers: dict = field(default_factory=dict)  # each machine's latest step, by attempt
+
+    def was_left_by_last_members(self):
+        """Return whether all members of an attempt's last step have left their loop, as with a ``break``."""
+        return any(
+            {machine for machine in steps if steps[machine] == max(steps.values())} <= self.quitters
+            for steps in self.trainers.values()
+        )
 
 
 @dataclass
@@ -288,7 +295,7 @@ class RelaunchSimulation(CommandWorld):
                 member.exit(1)
                 return False
             self.note(f"{job.name} joins on {machine.name} at step {member.position.step}")
-            job.trainers.setdefault(member.processes.spec.id, set()).add(machine)
+            job.trainers.setdefault(member.processes.spec.id, {})[machine] = member.position.step
             self._check_start(job, machine, member)
         return True
 
@@ -328,6 +335,7 @@ class RelaunchSimulation(CommandWorld):
         for machine, process in zip(machines, processes, strict=True):
             member = process.member
             member.adopt(best)
+            job.trainers[member.processes.spec.id][machine] = member.position.step
             metrics = JobMetrics(step=member.position.step).model_dump_json()
             (member.job_dir / FILE_NAME).write_text(metrics)
             if is_stopping or member.position.step == STEPS:
@@ -391,7 +399,7 @@ class RelaunchSimulation(CommandWorld):
         path = self.root / MODEL
         rows = json.loads(path.read_text()) if path.exists() else None
         steps = [Step(*row) for row in rows or ()]
-        if any(machines <= job.quitters for machines in job.trainers.values()):  # as with a `break`
+        if job.was_left_by_last_members():
             self.seen["loop that all members have left"] += 1
         else:
             assert len(steps) == STEPS, f"Exit code 0 came without a complete model: {rows}"
