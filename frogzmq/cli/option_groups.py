@@ -30,6 +30,7 @@ def with_option_groups(command: Callable[..., None]) -> Callable[..., None]:
         command(**values, **filled)
 
     call.__signature__ = inspect.Signature(params)  # type: ignore[attr-defined]
+    call.__annotations__ = {param.name: param.annotation for param in params}  # Typer reads both
     return call
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 from dataclasses import replace
+from typing import get_type_hints
 
 import pytest
 from typer.testing import CliRunner
 
 from frogzmq.base import advice
 from frogzmq.cli.main import app
+from frogzmq.cli.run import run as run_command
 from frogzmq.fabric import config
 from frogzmq.fabric.client.script import main_script_digest
 from frogzmq.fabric.store.runs import StoredRun
@@ -34,6 +37,14 @@ def launched(monkeypatch, tmp_path):
         return specs[0]
 
     return run
+
+
+def test_an_option_that_is_named_like_its_group_has_its_own_type():
+    """Typer 0.37 prefers the type hints to the signature."""
+    hints = get_type_hints(run_command, include_extras=True)
+    params = inspect.signature(run_command).parameters
+    assert hints == {name: param.annotation for name, param in params.items()}
+    assert hints["team"].__origin__ is bool
 
 
 def test_a_team_is_elastic_and_named_after_the_program_and_its_arguments(launched):
