@@ -233,7 +233,8 @@ class Wrapper(torch.optim.Optimizer):
 
 def train_unusual_parts():
     model, optimizer = make_model()
-    model[0] = torch.jit.script(model[0])
+    if hasattr(torch.jit, "script"):  # PyTorch 2.16 has removed TorchScript
+        model[0] = torch.jit.script(model[0])
     team = Team(model, Wrapper(optimizer))
     for x in team.batches(X, 12, steps=8):
         team.backward(model(x).square().mean())
