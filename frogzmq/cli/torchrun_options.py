@@ -17,6 +17,8 @@ _IGNORED = {
     _ADDRESS: "Paired machines find each other. If one machine gives an address, all must give the same.",
     ("--rdzv-backend", "--rdzv-conf", "--local-addr"): "Paired machines find each other within --timeout.",
     (*_LOGS, *_LOG_COPIES): "All ranks print here. To save that, append `2>&1 | tee FILE`.",
+    ("--log-line-prefix-template",): "The prefix of a rank's lines is fixed.",
+    ("--exit-barrier-timeout",): "The command ends when this machine's ranks have.",
     ("--start-method", "--run-path", "--monitor-interval"): "Each rank is a new process.",
     ("--signals-to-handle",): "Ranks get SIGINT, SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2.",
     ("--numa-binding",): "Ranks may use all CPUs.",

@@ -13,7 +13,8 @@ from frogzmq.fleet.local import launcher
 
 RUN = typer.main.get_command(app).commands["run"]
 PARSER = torchrun.get_args_parser()
-FLAGS = {flag: action for action in PARSER._actions[1:] for flag in action.option_strings}
+LAUNCH_OPTIONS = [action for action in PARSER._actions if action.dest not in ("help", "print_completion")]
+FLAGS = {flag: action for action in LAUNCH_OPTIONS for flag in action.option_strings}
 HONORED = {"nnodes", "nproc_per_node", "node_rank", "module", "standalone", "rdzv_id"}
 REFUSED = {"no_python", "virtual_local_rank", "shutdown_timeout", "max_restarts"}
 SCRIPT = ["train.py", "--nproc_per_node", "gpu", "--standalone", "-t", "--", "--master_port=1"]
