@@ -138,6 +138,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip("only with --exhaustive")
     if sys.platform != "linux" and (item.get_closest_marker("linux") or item.get_closest_marker("netns")):
         pytest.skip("needs Linux")
+    if item.get_closest_marker("cuda") and not pytest.importorskip("torch").cuda.is_available():
+        pytest.skip("needs a GPU")
 
 
 def pytest_sessionstart() -> None:

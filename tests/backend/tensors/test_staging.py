@@ -54,7 +54,6 @@ def test_another_thread_can_write_to_an_inference_tensor() -> None:
 
 
 @pytest.mark.cuda
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 def test_staging_on_a_real_gpu() -> None:
     stream = torch.cuda.Stream()
     with torch.cuda.stream(stream):
