@@ -93,7 +93,7 @@ exhaustive: $(ECOSYSTEM)
 	  $(addprefix --table=,$(TABLES)) $(ARGS)
 
 NEWEST = $(PLATFORMS_CACHE)/unpinned
-NEWEST_TESTS ?= tests/algorithms tests/backend tests/examples tests/integrations tests/streaming tests/team \
+NEWEST_TESTS ?= tests/algorithms tests/backend tests/cli tests/examples tests/integrations tests/streaming tests/team \
 	tests/project/test_torch_names.py tests/project/test_versions.py tests/tools/test_platforms.py
 
 # Tests the newest releases on PyPI that pyproject.toml allows. With CUDA's libraries, they take about 8 GB.
