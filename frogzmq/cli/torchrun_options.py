@@ -18,7 +18,7 @@ _IGNORED = {
     ("--rdzv-backend", "--rdzv-conf", "--local-addr"): "Paired machines find each other within --timeout.",
     (*_LOGS, *_LOG_COPIES): "All ranks print here. To save that, append `2>&1 | tee FILE`.",
     ("--log-line-prefix-template",): "The prefix of a rank's lines is fixed.",
-    ("--exit-barrier-timeout",): "The command ends when this machine's ranks have.",
+    ("--exit-barrier-timeout",): "The command ends once this machine's ranks have exited.",
     ("--start-method", "--run-path", "--monitor-interval"): "Each rank is a new process.",
     ("--signals-to-handle",): "Ranks get SIGINT, SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2.",
     ("--numa-binding",): "Ranks may use all CPUs.",

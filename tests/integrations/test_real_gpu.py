@@ -84,5 +84,4 @@ def test_a_team_equals_the_stock_trainer(run, tmp_path, sft, precision, toleranc
     (expected,) = run(partial(train, tmp_path / "stock", False, **options))
     first, second = run(*[partial(train, tmp_path / "team", True, **options)] * 2)
     assert torch.equal(first, second)
-    print("relative difference", float((first - expected).norm() / expected.norm()))
     assert (first - expected).norm() < tolerance * expected.norm()
