@@ -67,6 +67,33 @@ def test_the_last_member_may_leave_its_loop_after_another_has_crashed(tmp_path):
     assert seen["loop that all members have left"]
 
 
+def relaunch_after_deleting_a_stopped_run(directory):
+    """Random sequences rarely do this, because the stopped run must be unfinished and unfetched."""
+    with RelaunchSimulation(directory, seed=0) as simulation:
+        (simulation.root / "out").mkdir()
+        simulation.launch(detach=True)
+        simulation.wait(5)
+        simulation.stop_latest_job()
+        simulation.wait(30)
+        simulation.delete_output()
+        simulation.launch()
+    return simulation.seen
+
+
+@pytest.mark.integration
+def test_a_deleted_run_does_not_come_back_from_the_workers(tmp_path):
+    seen = relaunch_after_deleting_a_stopped_run(tmp_path)
+    assert seen["was deleted, so"]
+    assert seen["right model"]
+
+
+@pytest.mark.integration
+def test_the_checks_notice_a_fetch_into_a_deleted_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(Records, "was_deleted", lambda *_: False)
+    with pytest.raises(AssertionError, match="has come back"):
+        relaunch_after_deleting_a_stopped_run(tmp_path)
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first_seed", range(0, 2000, 500))
@@ -91,10 +118,6 @@ def let_any_machine_finish_the_job(monkeypatch):
     monkeypatch.setattr(Job, "leaders", set())
 
 
-def fetch_into_deleted_directories(monkeypatch):
-    monkeypatch.setattr(Records, "was_deleted", lambda *_: False)
-
-
 def compare_initial_weights_within_a_launch(monkeypatch):
     monkeypatch.setattr(SetupRegistry, "_is_one_launch", lambda *_: False)
 
@@ -106,7 +129,6 @@ def compare_initial_weights_within_a_launch(monkeypatch):
     [
         (ignore_edits, "came with another model"),
         (let_any_machine_finish_the_job, "came without a complete model"),
-        (fetch_into_deleted_directories, "has come back"),
         (compare_initial_weights_within_a_launch, "refuse each other"),
     ],
 )

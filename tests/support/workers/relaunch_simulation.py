@@ -107,7 +107,7 @@ class RelaunchSimulation(CommandWorld):
     def play(self):
         with self:
             try:
-                actions = [self._edit, self._delete, self._fetch, self._stop]
+                actions = [self._edit, self.delete_output, self._fetch, self.stop_latest_job]
                 self._launch()
                 for _ in range(self.random.randint(2, 4)):
                     for action in self.random.choices(actions, [6, 1, 2, 2], k=self.random.randint(0, 2)):
@@ -132,7 +132,7 @@ class RelaunchSimulation(CommandWorld):
         self.note(f"the data is {self._data}, and the rate {self._rate}")
         self.seen["edit"] += 1
 
-    def _delete(self):
+    def delete_output(self):
         if (self.root / "out").exists():
             self.note("out is deleted")
             self.seen["delete"] += 1
@@ -183,7 +183,7 @@ class RelaunchSimulation(CommandWorld):
             self._deleted_before = min(self._deleted_before, job.oldest_job)  # the user wants it back
             self._check(job, self.follow(job.name), is_fetched=True)
 
-    def _stop(self):
+    def stop_latest_job(self):
         if job := self._latest_job():
             self.note(f"stop {job.name}")
             self._check(job, self.stop(job.name), is_fetched=False)
