@@ -204,6 +204,7 @@ def run_sequence(root, monkeypatch, seed):
 
 
 @pytest.mark.integration
+@pytest.mark.timeout(600)
 @pytest.mark.table("simulations", in_ci=["0"])
 @pytest.mark.parametrize("first_seed", range(0, 100, 4))
 def test_each_launch_trains_its_own_experiment_or_is_refused(no_peer, tmp_path, monkeypatch, first_seed):
