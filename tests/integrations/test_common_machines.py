@@ -128,6 +128,7 @@ def test_every_machine_with_kernels_is_expected_to_train():
     assert trains == USES.keys()
 
 
+@pytest.mark.table("commands", in_ci=["RTX 4090 without gcc", "RX 7900 XTX"])
 @pytest.mark.parametrize("name", [name for name in USES if name != "CPU"])
 def test_the_example_trains_the_adapter_of_the_cpu(peer, shared, on_the_cpu, tmp_path, name):
     (member,) = run_members(peer, tmp_path, shared, [name])

@@ -99,6 +99,16 @@ def ending_in(text):
     return ending
 
 
+@pytest.mark.table(
+    "queue",
+    in_ci=[
+        "finished-direct",
+        "two exit codes-queued",
+        "missing module-direct",
+        "one member failed-retried",
+        "stopped-reattached",
+    ],
+)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_every_launch_method_has_the_same_outcome(laptop, tmp_path, case, method):

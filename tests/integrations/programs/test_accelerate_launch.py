@@ -91,7 +91,7 @@ def write_project(directory, kind, script):
     (directory / "train.py").write_text(script)
 
 
-@pytest.mark.table("commands", in_ci=["deepspeed", "mpi"])
+@pytest.mark.table("commands", in_ci=["deepspeed"])
 @pytest.mark.parametrize(
     ("kind", "script", "setting"),
     [
@@ -113,6 +113,7 @@ def test_the_script_gets_the_files_settings_and_the_jobs_topology(frogzmq, tmp_p
     assert {name for name in before if before[name] != after[name]} <= {"ACCELERATE_USE_CPU", "PYTHONPATH"}
 
 
+@pytest.mark.table("commands")
 def test_fsdp_on_cpus_warns_once_and_matches_one_process(frogzmq, tmp_path):
     write_project(tmp_path, "FSDP", TRAIN)
     options = ["--as-backend", "--nproc-per-node", "2"]

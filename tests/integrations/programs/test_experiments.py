@@ -165,7 +165,7 @@ def with_other_arguments(weights):
     return weights | {"steps": weights["steps"].roll(1)}  # the next label
 
 
-@pytest.mark.table("trainers", in_ci=["team-local", "team-worker"])
+@pytest.mark.table("trainers", in_ci=["team-worker"])
 @pytest.mark.parametrize(("name", "place"), CASES)
 def test_a_launch_continues_only_its_own_run(laptop, probe, uninterrupted, tmp_path, name, place):
     front_end, expected = FRONT_ENDS[name], uninterrupted(name)

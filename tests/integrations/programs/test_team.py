@@ -90,6 +90,7 @@ def assert_same_weights(directory, name, stock_name):
     )
 
 
+@pytest.mark.table("trainers")
 def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(COMMON + TRAINER)
     (tmp_path / "parent.py").write_text(PARENT)
