@@ -123,11 +123,12 @@ def ddp_steps(training: Training, backend: str, option: str) -> Iterator[tuple[i
     """Train with DDP. Like the other loops, this yields each step's number and its count of machines."""
     machines = dist.get_world_size()
     weights = training.plan.samples_per_s if option == "balanced" else [1.0] * machines
-    sizes = [round(GLOBAL_BATCH * weight / sum(weights)) for weight in weights]
+    global_batch = training.samples.shape[1]
+    sizes = [round(global_batch * weight / sum(weights)) for weight in weights]
     ddp = wrap(training.model, dist.new_group(backend=backend), option)
     for step, batch in enumerate(training.samples, 1):
         samples = batch.split(sizes)[MACHINE]
-        (training.loss(ddp, samples) * machines * len(samples) / GLOBAL_BATCH).backward()
+        (training.loss(ddp, samples) * machines * len(samples) / global_batch).backward()
         training.update()
         yield step, machines
 
@@ -160,7 +161,7 @@ def team_steps(training: Training, exchange: str) -> Iterator[tuple[int, int]]:
         exchange=exchange or None,
         follow=False,  # All machines work, as they do under DDP.
     )
-    for samples in team.batches(training.samples.flatten(), GLOBAL_BATCH, shuffle=False):
+    for samples in team.batches(training.samples.flatten(), training.samples.shape[1], shuffle=False):
         team.backward(training.loss(training.model, samples), training.weight(samples))
         training.update()
         yield team.step + 1, team.size
