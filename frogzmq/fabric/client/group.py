@@ -34,6 +34,7 @@ from frogzmq.fabric.memory.client import BYTE, Bytes
 from frogzmq.fabric.wire import limits, local
 from frogzmq.fabric.wire.blocks import SMALL_BROADCAST_BYTES
 from frogzmq.fabric.wire.frames import MESSAGE_SEQ
+from frogzmq.fabric.wire.messages import point_to_point
 from frogzmq.fabric.wire.messages.base import FINAL, INLINE, NODATA, REUSE
 from frogzmq.fabric.wire.messages.collectives import (
     Consumed,
@@ -542,11 +543,8 @@ class GroupHandle:
                         np.copyto(view[copy_start:copy_stop], src[copy_start:copy_stop])
                 if start == 0:
                     encoded = op.descriptor.encoded
-                    send(
-                        local.encode(
-                            Post(self.handle, op.seq, flags, block.seg, block.off, size, stop, encoded)
-                        )
-                    )
+                    post = Post(self.handle, op.seq, flags, block.seg, block.off, size, stop, encoded)
+                    send(local.encode(post))
                 elif op.done:
                     return
                 else:
@@ -562,8 +560,9 @@ class GroupHandle:
                 self.on_result(message)
             case Freed():  # this ends a segment for which the rank has an input but no output
                 self._segments.in_flight.pop(message.seq, None)
-            case LocalVerified():
-                self.on_verified(message.seq)
+            case LocalVerified():  # the receipts of all machines and ranks agree
+                if op := self._submitted.get(message.seq):
+                    self.complete(op, None)
             case LocalJoined():
                 self.formed.resolve()
             case LocalSites():
@@ -572,8 +571,14 @@ class GroupHandle:
                 self.on_explained(message)
             case Failed():
                 self.fail(message.seq, from_code(message.code, message.text))
-            case _:
-                self.messages.on_message(message)
+            case point_to_point.MessageArrived():
+                self.messages.on_arrived(message)
+            case point_to_point.MessageDone():
+                self.messages.on_done(message)
+            case point_to_point.MessageBytesRequest():
+                self.messages.on_requested(message)
+            case point_to_point.MessageFailed():
+                self.messages.on_failed(message)
 
     def on_result(self, message: Result) -> None:
         """Copy the newly available bytes of a result, and complete the operation after the last ones."""
@@ -614,12 +619,6 @@ class GroupHandle:
                     local.encode(ConsumedWithDigest(self.handle, op.seq, tally.root()))
                 )
         if flags & FINAL and (not self.verify or op.descriptor.kind == OpKind.BARRIER):
-            self.complete(op, None)
-
-    def on_verified(self, seq: int) -> None:
-        """Complete an operation after the receipts of all machines and ranks were found to agree."""
-        op = self._submitted.get(seq)
-        if op is not None:
             self.complete(op, None)
 
     def complete(self, op: Handle, error: FrogError | None) -> None:
@@ -688,10 +687,7 @@ class GroupHandle:
         request = self._explain_requests.get(op.seq)
         if request is None and self._is_known_to_peer(op):
             self._explain_requests[op.seq] = op, now
-            try:
-                self.client.connection.send(local.encode(Explain(self.handle, op.seq)))
-            except FrogError:
-                return
+            self.client.connection.send(local.encode(Explain(self.handle, op.seq)))
         elif request is None or now - request[1] >= EXPLAIN_TIMEOUT_S:
             self._expire(op, "")
 
@@ -758,13 +754,9 @@ class GroupHandle:
             self.leave(False, summarize_error(error))
             raise
         group_error = self._failure
-        has_unreported_mismatch = (
-            self._unconfirmed_seq
-            and isinstance(group_error, Mismatch)
-            and self._first_failed_seq <= self._unconfirmed_seq
-        )
+        is_unreported = self._unconfirmed_seq and self._first_failed_seq <= self._unconfirmed_seq
         self.leave(True, reason)
-        if group_error is not None and has_unreported_mismatch:
+        if is_unreported and isinstance(group_error, Mismatch):
             raise copy_error(group_error)
 
     def _wait_for_confirmation(self) -> None:

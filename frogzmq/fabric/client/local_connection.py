@@ -50,7 +50,8 @@ class LocalConnection(BlockingConnection):
             try:
                 self._handshake(directory, sock, torch_version=torch_version)
                 if not torch_version:
-                    self._keep_peer_running(persistent)
+                    if self.welcome.ephemeral:
+                        self.request(KeepRunning(permanently=persistent), CallResult)
                     return
                 # A rank also replaces an older release that has the same protocol.
                 if not may_replace or not is_older_release(self.welcome.who.version):
@@ -69,7 +70,3 @@ class LocalConnection(BlockingConnection):
                 continue
             may_replace = False
             lifecycle.replace_outdated(directory, env)
-
-    def _keep_peer_running(self, permanently: bool) -> None:
-        if self.welcome.ephemeral:
-            self.request(KeepRunning(permanently=permanently), CallResult)

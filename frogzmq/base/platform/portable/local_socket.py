@@ -180,9 +180,5 @@ def credentials(connection: DatagramStream) -> tuple[int, int, bool]:
     return connection.pid, -1, True  # only this user can read the secret
 
 
-def set_timeouts(connection: DatagramStream, receive_s: float, send_s: float) -> None:
-    connection.set_timeouts(receive_s, send_s)
-
-
-def drain_and_close(connection: DatagramStream) -> None:
-    connection.drain_and_close(0.0)
+set_timeouts = DatagramStream.set_timeouts
+drain_and_close = DatagramStream.close  # it does not wait at the end that has accepted the connection

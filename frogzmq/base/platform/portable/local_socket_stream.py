@@ -180,14 +180,11 @@ class DatagramStream:
             self._sock.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        self.drain_and_close(LINGER_S if self._is_client else 0.0)
-
-    def drain_and_close(self, linger_s: float) -> None:
-        """Discard input until the other end closes or ``linger_s`` has passed, and close the socket.
+        """Discard the input and close the socket. A client first waits briefly for the other end to close.
 
         Closing with unread input resets the connection, and the other end may then lose the last datagrams.
         """
-        deadline = time.monotonic() + linger_s
+        deadline = time.monotonic() + (LINGER_S if self._is_client else 0.0)
         try:
             if os.getpid() != self._owner_pid:  # a forked child must not end its parent's connection
                 return
