@@ -842,6 +842,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         Raises:
             Mismatch: If the other ranks called a different operation than this rank, and this rank has not
                 noticed because it only sent an input and did not wait for a result.
+            DeadlineExceeded: If this is the last group, and the peer has not read this rank's sends in time.
         """
         error = sys.exc_info()[1]
         reason = "destroyed" if error is None else f"destroyed after {summarize_error(error)}"
@@ -852,13 +853,14 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         """Leave the group immediately. Other ranks' in-flight ops fail. ``reconfigure`` may follow."""
         self._leave_and_release(lambda: self._group.leave(False, "aborted"))
 
+    @as_torch_errors()
     def _leave_and_release(self, leave: Callable[[], None]) -> None:
         if self.membership.released or self._group.client.forked:
             return
         try:
             leave()
-        except Mismatch as error:
-            raise to_torch_error(error) from None
+        except Mismatch:
+            raise
         except PlainError:
             pass  # The peer is gone, so the group no longer exists.
         finally:

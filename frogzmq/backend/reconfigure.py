@@ -142,12 +142,12 @@ class GroupParticipant:
         if old is not None:
             if old.client.forked:
                 old.client.check_usable()
-            if old.client.connection.lost is None:
-                old.client.connection.pump()
+            old.client.connection.pump()
             if old.client.connection.lost is None:
                 return old
         client_ref = self._client_ref = acquire_client()
         if old is not None:
+            old.client.abandon()  # nothing is left to deliver over a lost connection
             old.release()
         return client_ref
 

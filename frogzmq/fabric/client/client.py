@@ -34,6 +34,8 @@ logger = logging.getLogger(__name__)
 # how long a dead peer may still hold its shared memory after the connection has closed
 ARENA_CLEANUP_TIMEOUT_S = 0.2
 JOIN_GRACE_S = 3.0  # added to a group's timeout, so that the peer's report of the missing ranks can arrive
+DELIVERY_TIMEOUT_S = 30.0  # how long `close` waits for the peer to read the messages that this rank has sent
+FAILING_TIMEOUT_S = 3.0  # how long a failing or interrupted process waits for the peer
 
 
 class Client(PeerSession):
@@ -92,7 +94,7 @@ class Client(PeerSession):
             Error: self._on_error,
             **self.jobs.handlers,
             **self.queries.handlers,
-            PeerStopping: self._on_stopping,
+            PeerStopping: lambda message: self.connection.peer_stopped(message.reason),
         }
         enrollment = enrollment_request(environment(env))
         # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
@@ -181,6 +183,8 @@ class Client(PeerSession):
 
     def leave(self, handle: int, clean: bool, reason: str) -> None:
         self._groups.pop(handle, None)
+        if not clean:
+            self.sending_groups.discard(handle)
         super().leave(handle, clean, reason)
 
     def groups(self) -> list[GroupHandle]:
@@ -196,6 +200,9 @@ class Client(PeerSession):
         Args:
             clean: Whether the process is disconnecting on purpose rather than because of an error.
             reason: The explanation that the other ranks see.
+
+        Raises:
+            DeadlineExceeded: The peer did not read this rank's point-to-point messages in time.
         """
         if self.forked:
             return
@@ -204,17 +211,39 @@ class Client(PeerSession):
                 return
             self._closed = True
         lifecycle.unregister_client(self)
-        self.goodbye(clean, reason)
-        self.connection.close(PeerUnreachable(f"The connection to this machine's peer is closed: {reason}"))
+        closed = PeerUnreachable(f"The connection to this machine's peer is closed: {reason}")
+        try:
+            self.goodbye(clean, reason)
+            if self.sending_groups:
+                self._wait_for_delivery(closed)
+        finally:
+            self.connection.close(closed)
+
+    def _wait_for_delivery(self, closed: FrogError) -> None:
+        """Wait until the peer has read everything, which it shows by closing the connection at `LocalBye`.
+
+        Only sends need this, because they complete without a reply, while their data is still in the socket.
+        """
+        is_failing = isinstance(sys.exc_info()[1], (Exception, KeyboardInterrupt))
+        timeout_s = FAILING_TIMEOUT_S if is_failing else DELIVERY_TIMEOUT_S
+        if self.connection.wait_until_peer_closes(closed, timeout_s):
+            return
+        text = (
+            "Messages that this rank has sent may be lost, because this machine's peer (process "
+            f"{self.welcome.pid}) did not confirm them within {timeout_s:g} s. It may be suspended or "
+            "overloaded. Run `frogzmq doctor`."
+        )
+        if not is_failing:
+            raise DeadlineExceeded(text)
+        logger.error("%s", text)  # raising would replace the exception that is being handled
 
     def abandon(self) -> None:
         """Close the connection without notifying the peer, as if the process had been killed.
 
         Calling this method again has no effect.
         """
-        if not self.forked:
-            self.departed = True
-            self.close(False, "abandoned")
+        self.departed = True
+        self.close(False, "abandoned")
 
     def goodbye(self, clean: bool, reason: str) -> None:
         """Notify the peer that this process is leaving all of its groups. Only the first call has an effect.
@@ -225,7 +254,11 @@ class Client(PeerSession):
             clean: Whether the process is leaving on purpose rather than because of an error.
             reason: The explanation that the other ranks see.
         """
+        if not clean:
+            self.sending_groups.clear()
         if not self.departed and not self.forked and self.connection.lost is None:
+            if not clean:
+                self.connection.limit_send_time(FAILING_TIMEOUT_S)
             for group in self.groups():
                 # Other ranks may be waiting for ops that this rank has held back for the intranode fast path.
                 group.release(group.seq)
@@ -241,9 +274,6 @@ class Client(PeerSession):
             log_routine(logger, "Group %r: %s", name, message.text)
         else:
             logger.warning("Group %r: %s", name, message.text)
-
-    def _on_stopping(self, message: PeerStopping) -> None:
-        self.connection.peer_stopped(message.reason)
 
     def _on_error(self, message: Error) -> None:
         error = from_code(message.code, message.text)

@@ -70,7 +70,6 @@ class PeerConnection:
         self._next_tick_at = time.monotonic() + TICK_INTERVAL_S
         self._due_at = math.inf
         self._poll_interval_s = TICK_INTERVAL_S
-        self._closed = False
         self.lost: FrogError | None = None  # why the connection has ended; None while it is usable
 
     # ------------------------------------------------------------------ sending
@@ -78,14 +77,12 @@ class PeerConnection:
         """Send one datagram from any thread. Raise ``PeerUnreachable`` if the peer is gone or stuck."""
         try:
             self._sock.send(datagram)
+        except BlockingIOError:
+            raise self._mark_lost("the peer does not read its socket. It may be suspended.") from None
         except OSError as error:
-            closed = isinstance(error, ConnectionError)
-            reason = stop_reason(self._sock) if closed else ""
-            raise (
-                self.peer_stopped(reason)
-                if reason
-                else self._mark_lost(_describe_socket_error(error, "sending"))
-            ) from None
+            if isinstance(error, ConnectionError) and (reason := stop_reason(self._sock)):
+                raise self.peer_stopped(reason) from None
+            raise self._mark_lost(f"sending failed ({error.strerror or error}).") from None
 
     def send_json(self, message: local.Json) -> None:
         with self._json_lock:
@@ -156,7 +153,7 @@ class PeerConnection:
             # the datagrams that the peer had already sent. Keep reading, because those contain the reason.
             return True
         except OSError as error:
-            self._mark_lost(_describe_socket_error(error, "receiving"))
+            self._mark_lost(f"receiving failed ({error.strerror or error}).")
             return False
         if size == 0:
             self._mark_lost("the peer closed the connection, because it was stopped or killed.")
@@ -213,7 +210,7 @@ class PeerConnection:
         """Have the background thread receive whenever no other thread does, until ``drop_demand``."""
         with self._wakeup:
             self._demand += 1
-            if self._thread is None and not self._closed:
+            if self._thread is None and self.lost is None:
                 self._thread = threading.Thread(target=self._run_background, name="frogzmq-lead", daemon=True)
                 self._thread.start()
             elif self._demand == 1:
@@ -231,16 +228,16 @@ class PeerConnection:
     def _run_background(self) -> None:
         while True:
             with self._wakeup:
-                if not self._closed and (self._demand <= 0 or self._leader_lock.locked()):
+                if self.lost is None and (self._demand <= 0 or self._leader_lock.locked()):
                     self._wakeup.wait(None if self._demand <= 0 else self._poll_interval_s)
-            if self._closed or self.lost is not None:
+            if self.lost is not None:
                 return
             self._run_due()
             if self._demand <= 0 or not self._leader_lock.acquire(blocking=False):
                 continue
             try:
                 # Yield to a waiting thread after the current message, so that its reply needs no handoff.
-                while self._demand > 0 and not self._waiters and not self._closed and self.lost is None:
+                while self._demand > 0 and not self._waiters and self.lost is None:
                     self._readable(self._poll_interval_s)
                     self._receive(local_socket.DONT_WAIT)
                     self._run_due()
@@ -267,9 +264,21 @@ class PeerConnection:
             self._wake()
         return self.lost
 
+    def limit_send_time(self, timeout_s: float) -> None:
+        local_socket.set_timeouts(self._sock, TICK_INTERVAL_S, timeout_s)
+
+    def wait_until_peer_closes(self, error: FrogError, timeout_s: float) -> bool:
+        """Fail all waiters with ``error``, and discard input until end of file. Return False on timeout."""
+        self._mark_lost("closed", error)
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
+            with suppress(BlockingIOError, ConnectionResetError):
+                if not self._sock.recv(1):
+                    return True
+        return False
+
     def close(self, error: FrogError) -> None:
         """Fail all waiters with ``error``, join the background thread and close the socket. Idempotent."""
-        self._closed = True
         self._mark_lost("closed", error)
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
@@ -278,9 +287,3 @@ class PeerConnection:
         if thread is not None and thread is not threading.current_thread():
             thread.join(timeout=5)
         self._sock.close()
-
-
-def _describe_socket_error(error: OSError, action: str) -> str:
-    if isinstance(error, BlockingIOError):
-        return f"the peer has not read its socket for {SEND_TIMEOUT_S:g} s."
-    return f"{action} failed ({error.strerror or error})."

@@ -43,7 +43,7 @@ from frogzmq.base.logs import log_routine
 from frogzmq.base.platform import check_selection, children, forks, local_socket, processes, signals
 from frogzmq.base.platform.files import lock, open_file
 from frogzmq.base.platform.shell import shell_command
-from frogzmq.errors import PeerUnreachable, StoreFull, from_code
+from frogzmq.errors import DeadlineExceeded, PeerUnreachable, StoreFull, from_code
 from frogzmq.fabric.config import (
     auxiliary_environment,
     environment,
@@ -407,7 +407,10 @@ def _on_uncaught(error_type: type[BaseException], error: BaseException, trace: T
 
 def _at_exit() -> None:
     for client in tuple(_clients):
-        client.close(True, "exited")
+        try:
+            client.close(True, "exited")
+        except DeadlineExceeded as error:
+            logger.error("%s", error)
 
 
 class InterruptDetector:

@@ -153,6 +153,7 @@ class RankMessages:
                 else:
                     message.src = data
                     self._announced[dst, n] = message
+            self._client.sending_groups.add(self.handle)
             flags, payload = (INLINE, data.tobytes()) if inline else (0, b"")
             self._send(local.encode(SendMessage(self.handle, n, flags, dst, tag, size, dtype, payload)))
         if inline:
@@ -259,13 +260,9 @@ class RankMessages:
         elif block is not None:
             self._copy_to_arena(message, data, block)
         else:
-            self._send(
-                local.encode(
-                    MessageBytes(
-                        self.handle, message.n, INLINE, message.rank, 0, 0, message.size, data.tobytes()
-                    )
-                )
-            )
+            payload = data.tobytes()
+            inline = MessageBytes(self.handle, message.n, INLINE, message.rank, 0, 0, message.size, payload)
+            self._send(local.encode(inline))
             self.group.complete(message, None)
         return True
 
@@ -310,17 +307,6 @@ class RankMessages:
         self.group.complete(message, None)
 
     # ---------------------- notifications from the peer (run in the thread that is reading the socket)
-    def on_message(self, notice: local.Datagram) -> None:
-        match notice:
-            case point_to_point.MessageArrived():
-                self.on_arrived(notice)
-            case point_to_point.MessageDone():
-                self.on_done(notice)
-            case point_to_point.MessageBytesRequest():
-                self.on_requested(notice)
-            case point_to_point.MessageFailed():
-                self.on_failed(notice)
-
     def on_requested(self, notice: point_to_point.MessageBytesRequest) -> None:
         """Prioritize a send, because its receiver has posted a matching receive."""
         with self._lock:

@@ -49,11 +49,13 @@ class PeerSession:
         # How long a closing group waits for the other ranks to call this rank's last ops, as a monotonic
         # time. Groups that are closed in a row share this deadline: see `GroupHandle._wait_for_confirmation`.
         self.patient_until = 0.0
+        # The groups in which this rank has sent messages, unless it has reported a failure to their ranks.
+        self.sending_groups: set[int] = set()
         self.arena = ArenaMap([])
         self.lock = forks.lock()
-        self._pending_explains: dict[tuple[int, int], list[PendingReply]] = {}
+        self._pending_explains: dict[tuple[int, int], PendingReply] = {}  # shared by all threads that ask
         self._pending_peeks: deque[PendingReply] = deque()
-        self._handlers: dict[type, Callable[[Any], None]] = {
+        self._handlers: dict[type, Callable[[Any], object]] = {
             LeaseReply: self._on_leased,
             ExplainReply: self._on_explained,
             PeekReply: self._on_peeked,
@@ -102,9 +104,7 @@ class PeerSession:
 
         If the peer does not reply in time, the result has no text and says that the operation is past.
         """
-        reply = PendingReply()
-        with self.lock:
-            self._pending_explains.setdefault((handle, seq), []).append(reply)
+        reply = self._pending_explains.setdefault((handle, seq), PendingReply())
         self.connection.send(local.encode(Explain(handle, seq)))
         self.connection.wait_for(reply, time.monotonic() + timeout_s)
         if isinstance(reply.value, ExplainReply):
@@ -140,9 +140,7 @@ class PeerSession:
             DeadlineExceeded: The peer did not reply in time.
             PeerUnreachable: The connection is closed or was lost.
         """
-        rows = self._request_snapshot(Peek(receipts=True, gid=gid), timeout_s)["receipts"]
-        assert isinstance(rows, list)
-        return rows
+        return list(self._request_snapshot(Peek(receipts=True, gid=gid), timeout_s)["receipts"])
 
     def request(self, question: Peek) -> PendingReply:
         """Send a snapshot request without waiting, and return the pending reply."""
@@ -181,13 +179,9 @@ class PeerSession:
         self._resume()
 
     def _on_explained(self, message: ExplainReply) -> None:
-        with self.lock:
-            replies = self._pending_explains.pop((message.handle, message.seq), [])
-        for reply in replies:
+        if reply := self._pending_explains.pop((message.handle, message.seq), None):
             reply.resolve(message)
 
     def _on_peeked(self, message: PeekReply) -> None:
-        with self.lock:
-            reply = self._pending_peeks.popleft() if self._pending_peeks else None
-        if reply is not None:
-            reply.resolve(message.snapshot)
+        if self._pending_peeks:
+            self._pending_peeks.popleft().resolve(message.snapshot)

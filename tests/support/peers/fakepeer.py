@@ -37,6 +37,7 @@ from frogzmq.fabric.wire.messages.session import (
     Error,
     Lease,
     LeaseReply,
+    LocalBye,
     LocalHello,
     LocalWelcome,
     ReleaseLease,
@@ -189,6 +190,9 @@ class FakePeer:
 
     def _on_leave(self, conn: local_socket.Connection, message: Leave) -> None:
         self.joins.pop((conn, message.handle), None)
+
+    def _on_bye(self, conn: local_socket.Connection, message: LocalBye) -> None:
+        self._disconnect(conn)
 
     def _on_peek(self, conn: local_socket.Connection, message: Peek) -> None:
         self._send_json(conn, PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
