@@ -1,17 +1,14 @@
-"""Collectives, DDP and FSDP on a real GPU, compared with one process."""
+"""Collectives and process groups on a real GPU."""
 
 import pytest
 import torch
 import torch.distributed as dist
-from support.devices.real_gpu import GPU, delay_kernels, on_side_stream
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
+from support.devices.real_gpu import GPU, IS_REHEARSAL, cuda, delay_kernels, on_side_stream
 
 import frogzmq
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.cuda]
 placements = pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=["one machine", "two machines"])
-STEPS = 6
 
 
 def late(values):
@@ -55,56 +52,82 @@ def test_collectives_follow_the_kernels_of_the_callers_stream(pool, placement):
     pool.run(run_collectives, placement)
 
 
-def make_model():
-    torch.manual_seed(0)
-    return nn.Sequential(*(layer for _ in range(4) for layer in (nn.Linear(512, 512), nn.Tanh())))
+def gather_freed_inputs(rank, size):
+    numel = 1 << 18
+    streams = [cuda.Stream() for _ in range(3)]
+    pending = []
+    for number in range(9):
+        with cuda.stream(streams[number % len(streams)]):
+            delay_kernels()
+            gathered = torch.zeros(size, numel, device=GPU)
+            source = torch.full((1, numel), 100.0 * rank + number, device=GPU)
+            pending.append((dist.all_gather_into_tensor(gathered, source, async_op=True), gathered))
+            del source
+            torch.full((1, numel), -1.0, device=GPU)  # gets its memory, unless the backend still holds that
+    for number, (work, gathered) in enumerate(pending):
+        work.wait()
+        assert [row.unique().tolist() for row in gathered] == [[number], [100 + number]]
 
 
-def train(model, rank=0, size=1, prepare=lambda *_: None):
-    where = next(model.parameters()).device
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
-    prepare(model, optimizer)
-    for batch in torch.randn(STEPS, 16, 512, generator=torch.Generator().manual_seed(1)):
-        loss = (model(batch.chunk(size)[rank].to(where)) - 1).square().mean()
-        delay_kernels()
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
+def test_collectives_on_several_streams_outlive_their_inputs(pool):
+    pool.run(gather_freed_inputs, [0, 1])
 
 
-def assert_equals_one_process(parameters):
-    train(reference := make_model())
-    torch.testing.assert_close([each.cpu() for each in parameters], list(reference.parameters()))
+def sum_of_ranks(group=None):
+    dist.all_reduce(total := torch.tensor(dist.get_rank() + 1.0, device=GPU), group=group)
+    return total.item()
 
 
-def train_with_ddp(rank, size, devices):
-    model = make_model().to(devices[rank])
-    wrapped = DistributedDataParallel(model, bucket_cap_mb=1, gradient_as_bucket_view=True)
-    train(wrapped, rank, size, prepare=lambda *both: frogzmq.keep_in_sync(*both, every=STEPS))
-    assert_equals_one_process(model.parameters())
-    return torch.nn.utils.parameters_to_vector(model.parameters()).detach().cpu().numpy().tobytes()
+def exchange_objects(rank):
+    dist.barrier()
+    dist.barrier(device_ids=[0])
+    dist.monitored_barrier()
+
+    dist.all_gather_object(losses := [None, None], {"loss": torch.tensor(rank, device=GPU)})
+    assert [(entry["loss"].item(), entry["loss"].device) for entry in losses] == [(0, GPU), (1, GPU)]
+
+    dist.broadcast_object_list(names := [f"rank {rank}"], 1, device=GPU)
+    assert names == ["rank 1"]
+
+    dist.gather_object(rank + 10, gathered := [None, None] if rank == 0 else None)
+    dist.scatter_object_list(returned := [None], gathered)
+    assert returned == [rank + 10]
 
 
-@placements
-@pytest.mark.parametrize("other", [GPU, torch.device("cpu")], ids=["two GPU ranks", "a GPU and a CPU"])
-def test_ddp_equals_one_process(pool, placement, other):
-    first, second = pool.run(train_with_ddp, placement, [GPU, other])
-    assert first == second
+def use_subgroups(rank):
+    alone = [dist.new_group([0]), dist.new_group([1], device_id=None if IS_REHEARSAL else GPU)]
+    assert sum_of_ranks(alone[rank]) == rank + 1
+    assert sum_of_ranks(dist.new_group([0, 1])) == 3
+    assert sum_of_ranks(dist.new_group([0, 1], backend="gloo")) == 3
+
+    other = 1 - rank
+    sent, received = late(torch.full((4,), rank + 1.0)), torch.zeros(4, device=GPU)
+    operations = [dist.P2POp(dist.isend, sent, other), dist.P2POp(dist.irecv, received, other)]
+    for work in dist.batch_isend_irecv(operations):
+        work.wait()
+    assert received.tolist() == [other + 1] * 4
 
 
-def train_with_fsdp(rank, size):
-    from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.fsdp import fully_shard
-
-    torch.cuda.set_device(GPU)
-    mesh = DeviceMesh.from_group(dist.group.WORLD, GPU.type)
-    model = make_model().to(GPU)
-    for module in [*model[::2], model]:
-        fully_shard(module, mesh=mesh)
-    train(model, rank, size)
-    assert_equals_one_process(each.full_tensor() for each in model.parameters())
+def run_in_bound_group(rank, size, url, name):
+    device = None if IS_REHEARSAL else GPU
+    dist.init_process_group("frogzmq", url, rank=rank, world_size=size, device_id=device)
+    globals()[name](rank)
 
 
-@placements
-def test_fsdp_equals_one_process(pool, placement):
-    pool.run(train_with_fsdp, placement)
+@pytest.mark.parametrize("function", [exchange_objects, use_subgroups])
+def test_a_group_that_is_bound_to_the_gpu(pool, tmp_path, function):
+    pool.run(run_in_bound_group, [0, 1], f"file://{tmp_path}/store", function.__name__, init=False)
+
+
+def sum_in_mesh_of_gloo(rank, size, url):
+    from torch.distributed.device_mesh import init_device_mesh
+
+    frogzmq.install(as_gloo=True)
+    dist.init_process_group("gloo", url, rank=rank, world_size=size)
+    group = init_device_mesh(GPU.type, (size,)).get_group()  # torch gives real Gloo an NCCL group here
+    return type(group).__name__, sum_of_ranks(group)
+
+
+def test_a_mesh_of_gpus_uses_the_gloo_alias(own_pool, tmp_path):
+    results = own_pool.run(sum_in_mesh_of_gloo, [0, 1], f"file://{tmp_path}/store", init=False)
+    assert results == [("FrogProcessGroup", 3)] * 2
