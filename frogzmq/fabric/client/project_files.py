@@ -40,9 +40,11 @@ _EDITED = "edited since the start"  # a module, whose loaded version is unknown
 EDITED_OR_WRITTEN = "edited or written"  # a configuration, which counts as changed unless it is written again
 
 
-def is_installed(path: Path) -> bool:
+def is_installed(path: str | Path) -> bool:
     """Return whether a file belongs to Python, to frogzmq or to another installed package."""
-    return not _LIBRARY_DIRECTORIES.isdisjoint(path.parts) or any(map(path.is_relative_to, _INSTALLED))
+    text = os.path.normcase(os.path.normpath(path))  # pathlib is too slow for thousands of modules
+    prefixes = tuple(os.path.normcase(directory) + os.sep for directory in _INSTALLED)
+    return not _LIBRARY_DIRECTORIES.isdisjoint(text.split(os.sep)) or text.startswith(prefixes)
 
 
 def describe_edit(changed: Collection[str], step: int, directory: str) -> str:
@@ -161,9 +163,7 @@ class ProjectFiles:
             and (path in named or self._is_input(path, text, found))
         }
         self.recipe()  # reads the files now, before they can be edited
-        for path in written_files_of(
-            os.getpid()
-        ):  # such as a log, which the script has opened before its loop
+        for path in written_files_of(os.getpid()):  # such as a log that was opened before the loop
             self.digests.notice_write(path)
 
     def _is_input(self, path: Path, code: bytes, found: list[Path]) -> bool:
@@ -176,9 +176,9 @@ class ProjectFiles:
             self._seen_modules.add(name)
             file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
             if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file):
-                path = Path(os.path.normpath(file))
-                if is_installed(path) or name.startswith("torch."):  # torch generates modules too
+                if name.startswith("torch.") or is_installed(file):  # torch generates modules too
                     continue
+                path = Path(os.path.normpath(file))
                 if path.is_relative_to(self._root):
                     self._modules.append(path)
                 elif not any(part.startswith(".") for part in path.parts):  # a cache is hidden

@@ -65,7 +65,7 @@ def _script() -> Path | None:
 def can_compare_code(launch: LaunchInfo) -> bool:
     """Return whether the code that creates the team is in files, unlike a notebook's or a Ray driver's."""
     if is_in_ray_worker():
-        callers = [info.frame for info in inspect.stack(0) if not is_installed(Path(info.filename))]
+        callers = [info.frame for info in inspect.stack(0) if not is_installed(info.filename)]
         return bool(callers) and callers[0].f_globals.get("__name__") != "__main__"
     return not is_interactive() and (_script() is not None or bool(launch.journal))
 
