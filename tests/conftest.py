@@ -23,13 +23,20 @@ from support.running import forked, portable
 from frogzmq.fabric.client import project_files
 from frogzmq.team.launch import process as script_process
 
-pytest_plugins = ["pytester", "support.running.retry", "support.running.tables", "support.running.tiers"]
+pytest_plugins = [
+    "pytester",
+    "support.running.cpu_time",
+    "support.running.retry",
+    "support.running.tables",
+    "support.running.tiers",
+]
 
 # Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Only --exhaustive tries new examples in every run.
 settings.register_profile("frogzmq-seeded", settings.get_profile("frogzmq"), derandomize=True)
 
+os.environ["OMP_NUM_THREADS"] = "1"  # Only such processes can be forked, and idle threads would spin.
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report every trainer that a test creates
 
 if os.environ.get("FROGZMQ_PLATFORM") == "portable":
@@ -120,7 +127,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     The environment is restored after each test. Some libraries set variables when they are imported, which
     would make the fork servers refuse the processes of all later tests.
     """
-    cold = item.get_closest_marker("cold_start")
+    # A library can initialize CUDA while a fork server imports it. No forked process could then use the GPU.
+    cold = item.get_closest_marker("cold_start") or _needs_gpu(item)
     if CAN_FORK and not (cold or item.config.getoption("--cold-start")):
         forked.enable(item.config.stash[FORK_SERVERS])
     environment = dict(os.environ)
@@ -133,12 +141,16 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         os.environ.update(environment)
 
 
+def _needs_gpu(item: pytest.Item) -> bool:
+    return bool(item.get_closest_marker("cuda")) and os.environ.get("TEST_GPU") != "cpu"
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("exhaustive") and not item.config.getoption("--exhaustive"):
         pytest.skip("only with --exhaustive")
     if sys.platform != "linux" and (item.get_closest_marker("linux") or item.get_closest_marker("netns")):
         pytest.skip("needs Linux")
-    if item.get_closest_marker("cuda") and not pytest.importorskip("torch").cuda.is_available():
+    if _needs_gpu(item) and not pytest.importorskip("torch").cuda.is_available():
         pytest.skip("needs a GPU")
 
 
@@ -244,7 +256,9 @@ def own_script(empty_script: Path) -> Iterator[None]:
         patch.setattr(script_process, "_process", script_process.ScriptProcess(time.time()))
         patch.setattr(script_process, "_script", lambda: empty_script)
         patch.setattr("frogzmq.base.advice._uses_flags", False)  # `--team` sets it for the whole process
-        patch.setattr(project_files, "_INSTALLED", [*project_files._INSTALLED, Path(__file__).parents[1]])
+        patch.setattr(
+            project_files, "_INSTALLED", [*project_files._INSTALLED, str(Path(__file__).parents[1])]
+        )
         # An xdist worker has no script, so its arguments would be ignored like those of a notebook.
         patch.setattr(sys.modules["__main__"], "__file__", str(empty_script), raising=False)
         yield

@@ -31,6 +31,7 @@ def nproc(pytestconfig: pytest.Config) -> int:
     return 2 if pytestconfig.getoption("--repeats") else 1
 
 
+@pytest.mark.cold_start  # The ranks must be torchrun's real children.
 @repeated(20, 0)
 def test_ranks_exit_with_killed_launchers_and_the_next_launch_works(
     tmp_path: Path, machines: Machines, nproc: int, run: int

@@ -15,10 +15,7 @@ from support.workers.remote_commands import Command
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.timeout(900)]
 
 COMMON = """
-import atexit, copy, gc, glob, os, sys, threading
-
-gc.disable(), atexit.register(gc.freeze)  # This and the next line save seconds in each process.
-sys.modules |= dict.fromkeys(["datasets", "pandas", "sklearn"])
+import copy, glob, os, sys, threading
 import torch, torch.distributed as dist
 
 control, rank = sys.argv[1], int(os.environ["RANK"])

@@ -91,6 +91,7 @@ def write_project(directory, kind, script):
     (directory / "train.py").write_text(script)
 
 
+@pytest.mark.cold_start  # The hooks are installed before Accelerate is imported.
 @pytest.mark.table("commands", in_ci=["deepspeed"])
 @pytest.mark.parametrize(
     ("kind", "script", "setting"),

@@ -84,6 +84,7 @@ def test_a_program_on_a_device_uses_frogzmq(frogzmq, tmp_path):
     assert text.count(f"sum 3.0 on {device.NAME}:0 by frogzmq.backend") == 2
 
 
+@pytest.mark.cold_start  # The hooks of --as-backend are installed before torch is imported.
 @pytest.mark.table("commands", in_ci=["no group"])
 @pytest.mark.parametrize(
     ("options", "code", "message"),

@@ -25,6 +25,7 @@ NEW_RUN = "is set aside in"  # what a new run says about the earlier one
 
 _COMMON = f"""
 import argparse, json, os, sys, time, torch
+from importlib.util import find_spec
 from pathlib import Path
 
 STEPS, BATCH_SIZE, HELD_STEP, LABELS = {STEPS}, {BATCH_SIZE}, {HELD_STEP}, {LABELS}
@@ -44,7 +45,7 @@ def setting(name):
     return json.loads((probe / "settings").read_text()).get(name)
 
 def after_step(step):
-    package = os.path.dirname(getattr(sys.modules.get("frogzmq"), "__file__", ""))
+    package = os.path.dirname(find_spec("frogzmq").origin)
     with open(probe / "steps", "a") as file:
         file.write(json.dumps([step, label, machine, os.getpid(), package]) + "\\n")
     if machine == setting("slow_machine"):

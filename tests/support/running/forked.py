@@ -8,8 +8,10 @@ A forked process has the same arguments, environment (also in ``/proc``), workin
 session, process group, signal dispositions, limits, CPU affinity and namespaces as a new interpreter. It has
 fresh random seeds and exits through the interpreter's normal shutdown. It differs in three ways:
 
-- Modules are already imported, so start-up time, memory use and import order are not realistic.
-- Its parent is the fork server. Use ``poll`` and ``wait``, not ``os.waitpid``.
+- Modules are already imported, so start-up time, memory use and import order are not realistic. The hooks of
+  ``--team`` and ``--as-backend`` are installed after those imports.
+- Its parent is the fork server. Use ``poll`` and ``wait``, not ``os.waitpid``. In a launcher's process,
+  ``os.getppid`` and the parent-death signal are imitated, but ``/proc`` and psutil show the real parent.
 - It shares its hash seed with some other processes. Consecutive starts use servers with different seeds.
 
 If one of these matters, mark the test with ``pytest.mark.cold_start``, or set ``COLD`` in the environment of
@@ -30,6 +32,7 @@ import os
 import re
 import select
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -44,7 +47,10 @@ ROOT = Path(__file__).resolve().parents[3]
 COLD = "TEST_COLD_START"
 """Name of an environment variable. A process that has it set is never forked."""
 SERVERS = {"peer": 3, "torch": 2, "frameworks": 1}
-"""Number of servers, each with its own hash seed, per set of preloaded modules (``forkserver.PRELOAD``)."""
+"""Number of servers, each with its own hash seed, per set of preloaded modules (``preloading.MODULES``).
+
+The first of each set has the seed 0, which is the one that ``frogzmq run`` gives its ranks.
+"""
 REPLY_TIMEOUT_S = 100.0  # the first request to a server waits for its imports
 POLL_INTERVAL_S = 0.02
 
@@ -61,14 +67,19 @@ _OPTIONS = {
     "pass_fds",
     "start_new_session",
     "process_group",
+    "preexec_fn",
 }
-_IMPORTS_TORCH = re.compile(r"(^|;)\s*(import [\w., ]*\btorch\b|from torch\b)", re.MULTILINE)
-_IMPORTS_FRAMEWORK = re.compile(r"^(import|from) (transformers|accelerate|lightning)\b", re.MULTILINE)
+_PREPARE_RANK = "frogzmq.base.platform.linux.children._prepare_child"  # the only supported preexec_fn
+_IMPORT = r"(^|;)\s*(import [\w., ]*\b|from )({})\b"
+_IMPORTS_TORCH = re.compile(_IMPORT.format("torch"), re.MULTILINE)
+_IMPORTS_FRAMEWORK = re.compile(
+    _IMPORT.format("transformers|accelerate|lightning|peft|trl|sklearn"), re.MULTILINE
+)
 _PLACEHOLDER = """
 import _socket, posix, sys
-server, requester, channel, fds, *command = sys.argv[1:]
+server, requester, death_signal, channel, fds, *command = sys.argv[1:]
 rights = b"".join(int(fd).to_bytes(4, sys.byteorder) for fd in [channel, *fds.split(",")])
-request = f"fork {requester} {posix.getpid()} {len(command)} {fds}".encode()
+request = f"fork {requester} {death_signal} {posix.getpid()} {len(command)} {fds}".encode()
 sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
 try:
     sock.sendmsg([request], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)], 0, server)
@@ -118,6 +129,14 @@ def _interpreter_index(argv: Sequence[str]) -> int | None:
     return None
 
 
+def _with_neighbors(script: Path) -> str:
+    """Return the text of a script, and of the modules beside it that it imports or runs."""
+    source = script.read_text()
+    names = {*re.findall(r"(?:import|from) (\w+)", source), *re.findall(r"(\w+)\.py\b", source)}
+    neighbors = [script.with_name(f"{name}.py") for name in sorted(names)]
+    return "\n".join([source, *(path.read_text() for path in neighbors if path.is_file())])
+
+
 def _server_kind(command: Command, cwd: Path) -> str | None:
     """Return the kind of server that has preloaded a command's imports, or None if it must not be forked."""
     if command.mode == "-m":
@@ -127,12 +146,12 @@ def _server_kind(command: Command, cwd: Path) -> str | None:
         paths = [path for path in (ROOT / name, ROOT / "tests" / name) if path.is_file()]
         return "torch" if paths and _IMPORTS_TORCH.search(paths[0].read_text()) else "peer"
     try:
-        source = command.target if command.mode else (cwd / command.target).read_text()
+        source = command.target if command.mode else _with_neighbors(cwd / command.target)
     except (OSError, UnicodeError):
         return None
     if any("sys.modules" in text for text in (source, *command.arguments)):
         return None  # the script inspects or modifies the set of imported modules
-    if _IMPORTS_FRAMEWORK.search(source) and "support.team.members" in source:
+    if _IMPORTS_FRAMEWORK.search(source):
         return "frameworks"
     if _IMPORTS_TORCH.search(source):
         return "torch"
@@ -142,8 +161,9 @@ def _server_kind(command: Command, cwd: Path) -> str | None:
 def _choose_server(argv: Sequence[str], options: Mapping[str, Any]) -> tuple[int, str] | None:
     """Return the interpreter's index in a command and the server to use, or None to start it normally."""
     env = os.environ if options.get("env") is None else options["env"]
-    # A rank under a launcher watches its parent process, so it must be the launcher's real child.
-    if not options.keys() <= _OPTIONS or COLD in env or "TORCHELASTIC_RUN_ID" in env:
+    if not options.keys() <= _OPTIONS or COLD in env:
+        return None
+    if (prepare := options.get("preexec_fn")) and f"{prepare.__module__}.{prepare.__name__}" != _PREPARE_RANK:
         return None
     index = _interpreter_index(argv)
     if index is None or (command := parse(argv[index + 1 :])) is None:
@@ -151,7 +171,8 @@ def _choose_server(argv: Sequence[str], options: Mapping[str, Any]) -> tuple[int
     kind = _server_kind(command, Path(options.get("cwd") or ""))
     if kind is None:
         return None
-    return index, os.fspath(_directory / f"{kind}{next(_round_robin[kind]) % SERVERS[kind]}")
+    number = 0 if "PYTHONHASHSEED" in env else next(_round_robin[kind]) % SERVERS[kind]
+    return index, os.fspath(_directory / f"{kind}{number}")
 
 
 class Popen(_StandardPopen):
@@ -173,7 +194,8 @@ class Popen(_StandardPopen):
             with remote_end:
                 fds = ",".join(map(str, sorted({0, 1, 2, *passed_fds})))
                 placeholder = [sys.executable, "-I", "-S", "-c", _PLACEHOLDER, server, str(os.getpid())]
-                argv[index:index] = [*placeholder, str(remote_end.fileno()), fds]
+                death_signal = signal.SIGTERM if options.get("preexec_fn") else 0
+                argv[index:index] = [*placeholder, f"{death_signal:d}", str(remote_end.fileno()), fds]
                 super().__init__(argv, pass_fds=(*passed_fds, remote_end.fileno()), **options)
             self.args = args
             reply = _reply(channel)
@@ -182,9 +204,10 @@ class Popen(_StandardPopen):
             elif reply:  # empty if a wrapper failed; its exit code is then the command's
                 channel.send(b"exit")
                 super().wait(REPLY_TIMEOUT_S)
-                if not reply.isdigit():
+                pid, _, server = reply.partition(" ")
+                if not pid.isdigit():
                     raise RuntimeError(f"The fork server could not start {args}:\n{reply}")
-                self.pid = int(reply)
+                self.pid = int(pid)
                 self.returncode = None
                 self._server = server
 
@@ -256,8 +279,9 @@ def servers(*, lazy: bool) -> Iterator[Path]:
                     sock.bind(os.fspath(directory / f"{kind}{number}"))
                     command = [sys.executable, "-c", code, kind, str(number), str(sock.fileno())]
                     command.append("lazy" if lazy or kind == "frameworks" else "eager")
+                    seeded = {"PYTHONHASHSEED": "random" if number else "0"} | env
                     processes.append(
-                        _StandardPopen(command, stdin=subprocess.PIPE, pass_fds=[sock.fileno()], env=env)
+                        _StandardPopen(command, stdin=subprocess.PIPE, pass_fds=[sock.fileno()], env=seeded)
                     )
         yield directory
     finally:

@@ -2,8 +2,9 @@
 
 Requests are datagrams. The first file descriptor in each is a socket for the reply.
 
-- ``fork REQUESTER PLACEHOLDER ARGC FDS``: run the last ``ARGC`` arguments of the placeholder process, with
-  its attributes and the attached descriptors. The reply is the new pid, ``refused``, or a traceback.
+- ``fork REQUESTER SIGNAL PLACEHOLDER ARGC FDS``: run the last ``ARGC`` arguments of the placeholder process,
+  with its attributes and the attached descriptors, and send it ``SIGNAL`` when the requester has exited. The
+  reply is the new pid and its server, ``refused``, or a traceback.
 - ``poll PID``: the reply is ``running`` or the exit code.
 
 The server exits when its standard input is closed.
@@ -34,34 +35,8 @@ import types
 from contextlib import suppress
 from pathlib import Path
 
-from support.running import forked
+from support.running import cgroups, forked, preloading
 
-PRELOAD = {
-    "peer": (
-        "frogzmq.fabric.daemon.main",
-        "frogzmq.fabric.client.client",
-        "frogzmq.cli.main",
-        "frogzmq.fleet.local.launcher",
-    ),
-    "torch": (
-        "torch",
-        "torch._dynamo",
-        "torch.distributed.run",
-        "frogzmq.backend.create",
-        "frogzmq.team.team",
-        "pytest",  # pooled ranks import test modules
-    ),
-}
-PRELOAD["frameworks"] = (
-    *PRELOAD["torch"],
-    "transformers.trainer",
-    "transformers.models.gpt2.modeling_gpt2",
-    "transformers.models.llama.modeling_llama",
-    "peft",
-    "trl.trainer.sft_trainer",
-    "lightning.pytorch",
-    "torch.utils.tensorboard",
-)
 _INTERPRETER_VARIABLES = (
     "PYTHON",
     "LD_",
@@ -89,8 +64,10 @@ IMPORT_VARIABLES = {
 }
 """Prefixes of the environment variables that take effect before or during the imports."""
 IMPORT_VARIABLES["frameworks"] = (*IMPORT_VARIABLES["torch"], "HF_", "TRANSFORMERS_")
-APPLIED_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
-"""Exceptions to ``IMPORT_VARIABLES``: the child applies these itself."""
+LATE_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCHELASTIC_", "TORCH_NCCL_")
+"""Exceptions to ``IMPORT_VARIABLES``: the child applies these itself, or they are read after the imports."""
+STARTUP = forked.ROOT / "frogzmq/integrations/programs/startup"
+"""A launcher puts this directory on ``PYTHONPATH``. The child runs its ``sitecustomize``."""
 REAP_INTERVAL_S = 0.1
 
 _PR_SET_MM = 35
@@ -132,7 +109,9 @@ def _shares_namespace(pid: int, kind: str) -> bool:
 class Placeholder:
     """The attributes of the placeholder process, which a forked child copies before replacing it."""
 
-    def __init__(self, pid: int, argc: int) -> None:
+    def __init__(self, requester: int, death_signal: int, pid: int, argc: int) -> None:
+        self.requester = requester
+        self.death_signal = death_signal
         self.pid = pid
         self.argv = _strings(f"/proc/{pid}/cmdline")[-argc:]
         self.env = _environment(pid)
@@ -159,7 +138,9 @@ def refusal_reason(placeholder: Placeholder, kind: str) -> str:
     server_env = _environment(os.getpid())
     status = _status(os.getpid())
     for name in server_env.keys() | placeholder.env.keys():
-        affects_imports = name.startswith(IMPORT_VARIABLES[kind]) and name not in APPLIED_VARIABLES
+        affects_imports = name.startswith(IMPORT_VARIABLES[kind]) and not name.startswith(LATE_VARIABLES)
+        if name == "PYTHONHASHSEED" and name not in placeholder.env:
+            continue  # any seed will do
         # The imports export some variables. A requester that made the same imports passes those on.
         if affects_imports and placeholder.env.get(name) not in (server_env.get(name), os.environ.get(name)):
             return f"{name} differs"
@@ -167,7 +148,7 @@ def refusal_reason(placeholder: Placeholder, kind: str) -> str:
         return "its privileges differ"
     if not all(_shares_namespace(pid, name) for name in ("user", "pid", "ipc")):
         return "it is in a namespace that cannot be entered"
-    if os.getsid(pid) not in (pid, os.getsid(0)):
+    if os.getsid(pid) not in (pid, os.getsid(0)) and not placeholder.death_signal:  # a rank has its own group
         return "it is in a session that cannot be joined"
     if _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP_SIZE, ctypes.byref(ctypes.c_uint()), 0, 0):
         return "this kernel cannot replace /proc/self/environ"
@@ -181,11 +162,13 @@ def _shadowing_file(directory: Path) -> str:
     """Return the name of a file in ``directory`` that would change the preloaded imports, or "" if none."""
     for name in os.listdir(directory) if directory.is_dir() else ():
         stem = name.removesuffix(".py")
+        if directory == STARTUP:
+            continue
         if directory.name == "portable_site":
             continue  # the server has run it too, because its FROGZMQ_PLATFORM is the same
         if stem == "sitecustomize" or name.endswith(".dist-info"):
             return name
-        if stem in sys.modules:
+        if stem in sys.modules and stem != "__main__":
             source = directory / name if stem != name else directory / name / "__init__.py"
             if source.is_file() and os.fspath(source) != getattr(sys.modules[stem], "__file__", None):
                 return name
@@ -204,8 +187,7 @@ def main() -> None:
         return
     before = dict(os.environ)
     gc.disable()
-    for name in PRELOAD[kind]:
-        importlib.import_module(name)
+    preloading.load(kind)
     gc.freeze()  # collections in the children would otherwise copy most pages
     if "triton" in sys.modules:  # it comes with CUDA builds of torch, and reports frozen objects as leaks
         atexit.register(gc.unfreeze)
@@ -216,58 +198,81 @@ def main() -> None:
     if placeholder is not None:
         os.environ.update(exported | dict(os.environ))
         forked.enable(directory, number)
+        _libc.on_exit(_libc._exit, None)  # After Python's shutdown, this skips 0.4 s of C++ destructors.
+        if "TORCHELASTIC_RUN_ID" in placeholder.env:
+            _imitate_parent(placeholder.requester)
         _run(placeholder.command, placeholder.cwd)
 
 
 def _serve(sock: socket.socket, kind: str) -> Placeholder | None:
     """Handle requests. Returns None when the server exits, and the replaced placeholder in each child."""
-    requesters: dict[int, int] = {}  # child pid -> requester pid
+    children: dict[int, Placeholder] = {}  # by pid
     codes: dict[int, int] = {}  # exit codes of reaped children, in case two threads poll the same one
     while 0 not in (ready := select.select([0, sock], [], [], REAP_INTERVAL_S)[0]):
-        _reap_orphans(requesters)
+        _handle_orphans(children)
         if not ready:
             continue
         request, (channel, *fds), _, _ = socket.recv_fds(sock, 4096, 64)
-        verb, pid, *rest = request.decode().split()
+        verb, *words = request.decode().split()
         if verb == "poll":
-            _send(channel, _poll(int(pid), requesters, codes))
-        elif (placeholder := _accept(int(rest[0]), int(rest[1]), kind)) is None:
-            _send(channel, "refused")
+            _send(channel, _poll(int(words[0]), children, codes))
+        elif (placeholder := _accept([int(word) for word in words[:-1]], kind)) is None:
+            _refuse(sock, kind, request, [channel, *fds])
         elif child := os.fork():
-            requesters[child] = int(pid)
+            children[child] = placeholder
         else:
+            server = sock.getsockname()
             sock.close()
-            _replace(placeholder, channel, dict(zip(map(int, rest[2].split(",")), fds, strict=True)))
+            _replace(
+                placeholder, server, channel, dict(zip(map(int, words[-1].split(",")), fds, strict=True))
+            )
             return placeholder
         for fd in (channel, *fds):
             os.close(fd)
     return None
 
 
-def _accept(pid: int, argc: int, kind: str) -> Placeholder | None:
+def _refuse(sock: socket.socket, kind: str, request: bytes, fds: list[int]) -> None:
+    """Refuse a request. A process that cannot get the frameworks may still get torch from another server."""
+    if kind != "frameworks":
+        _send(fds[0], "refused")
+        return
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other:
+        other.connect(os.fspath(Path(sock.getsockname()).with_name("torch0")))
+        socket.send_fds(other, [request], fds)
+
+
+def _accept(numbers: list[int], kind: str) -> Placeholder | None:
     with suppress(OSError):  # the placeholder may have been killed
-        placeholder = Placeholder(pid, argc)
+        placeholder = Placeholder(*numbers)
         if not refusal_reason(placeholder, kind):
             return placeholder
     return None
 
 
-def _poll(child: int, requesters: dict[int, int], codes: dict[int, int]) -> str:
-    if child in requesters:
+def _poll(child: int, children: dict[int, Placeholder], codes: dict[int, int]) -> str:
+    if child in children:
         reaped_pid, status = os.waitpid(child, os.WNOHANG)
         if not reaped_pid:
             return "running"
-        del requesters[child]
+        del children[child]
         codes[child] = os.waitstatus_to_exitcode(status)
     return str(codes.get(child, 0))  # ``subprocess`` also reports 0 for a child that another process reaped
 
 
-def _reap_orphans(requesters: dict[int, int]) -> None:
-    """Reap children whose requester has exited, as init would. All others stay zombies until polled."""
-    for child, requester in list(requesters.items()):
-        if os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) and not _is_alive(requester):
-            os.waitpid(child, 0)
-            del requesters[child]
+def _handle_orphans(children: dict[int, Placeholder]) -> None:
+    """Signal and reap children whose requester has exited, as the kernel and init would.
+
+    All others stay zombies until they are polled.
+    """
+    for child, placeholder in list(children.items()):
+        if os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if not _is_alive(placeholder.requester):
+                os.waitpid(child, 0)
+                del children[child]
+        elif placeholder.death_signal and not _is_alive(placeholder.requester):
+            os.kill(child, placeholder.death_signal)
+            placeholder.death_signal = 0
 
 
 def _send(channel: int, text: str) -> None:
@@ -276,7 +281,7 @@ def _send(channel: int, text: str) -> None:
 
 
 # -------------------------------------------------------------------------------------------- the child
-def _replace(placeholder: Placeholder, channel: int, fds: dict[int, int]) -> None:
+def _replace(placeholder: Placeholder, server: str, channel: int, fds: dict[int, int]) -> None:
     """Copy the placeholder's attributes, then report the new pid.
 
     ``fds`` maps the descriptor numbers that the command expects to the received descriptors.
@@ -290,7 +295,7 @@ def _replace(placeholder: Placeholder, channel: int, fds: dict[int, int]) -> Non
     except BaseException:
         _send(channel, traceback.format_exc())
         os._exit(1)
-    _send(channel, str(os.getpid()))
+    _send(channel, f"{os.getpid()} {server}")
     os.close(channel)
 
 
@@ -308,6 +313,9 @@ def _install_descriptors(fds: dict[int, int], channel: int) -> int:
 
 def _copy_attributes(placeholder: Placeholder) -> None:
     pid = placeholder.pid
+    with suppress(FileNotFoundError):
+        if (group := cgroups.group_of(pid)) != cgroups.group_of(os.getpid()):
+            cgroups.move(os.getpid(), group)
     for kind in ("net", "uts", "mnt"):
         if not _shares_namespace(pid, kind):
             with open(f"/proc/{pid}/ns/{kind}", "rb") as namespace:
@@ -385,11 +393,33 @@ def _reset_interpreter(placeholder: Placeholder) -> None:
         sys.modules["frogzmq"]._autoload()  # it looks for a launcher's variables
 
 
+def _imitate_parent(launcher: int) -> None:
+    """Make ``os.getppid`` return the launcher while that is alive, because a rank watches its parent."""
+    own_pid = os.getpid()
+    real = os.getppid
+    os.getppid = lambda: launcher if os.getpid() == own_pid and _is_alive(launcher) else real()
+
+
+def _install_hooks() -> None:
+    """Run frogzmq's ``sitecustomize``, as the start of an interpreter would."""
+    # A worker's job counts as a team once it imports this module, which no other preloaded one refers to.
+    if sys.modules.pop("frogzmq.team.team", None):
+        del sys.modules["frogzmq.team"].team
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    stock = c10d and c10d.init_process_group
+    sys.modules.pop("sitecustomize", None)
+    importlib.import_module("sitecustomize")
+    if c10d and (package := sys.modules["torch.distributed"]).init_process_group is stock:
+        package.init_process_group = c10d.init_process_group  # as if it had been imported after the hooks
+
+
 def _run(command: forked.Command, cwd: str) -> None:
     """Run a command as ``__main__``, and report an uncaught exception as the interpreter does."""
     module = sys.modules["__main__"] = types.ModuleType("__main__")
     module.__builtins__ = builtins
     sys.argv = [command.mode or command.target, *command.arguments]
+    if os.fspath(STARTUP) in sys.path:
+        _install_hooks()
     try:
         if command.mode == "-m":
             runpy._run_module_as_main(command.target)

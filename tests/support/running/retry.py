@@ -82,7 +82,7 @@ def _passes_alone(config: pytest.Config, target: str) -> bool:
     options = [word for word in config.invocation_params.args if word not in config.option.file_or_dir]
     with tempfile.TemporaryDirectory() as directory:
         report = Path(directory, "report.xml")
-        options += ["--retry-failed=", "--numprocesses=0", f"--junitxml={report}"]
+        options += ["--retry-failed=", "--cpu-times=", "--numprocesses=0", f"--junitxml={report}"]
         command = [sys.executable, "-m", "pytest", *options, f"{config.rootpath}/{target}"]
         if subprocess.run(command, cwd=config.invocation_params.dir, check=False).returncode:
             return False

@@ -7,11 +7,14 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.frameworks.hooked import Launch
 from support.networks.netns import Lan, netns_unavailable_reason
+from support.peers.processes import Fleet
 from support.running import forked
 from support.running.leftovers import running_pids
 from support.running.waiting import DEADLINE_S, wait_until
@@ -141,7 +144,29 @@ def test_seeds_differ() -> None:
     assert [len(set(values)) for values in draws] == [3, 3, 3]
 
 
-@pytest.mark.parametrize("name", [forked.COLD, "PYTHONFAULTHANDLER", "TORCHELASTIC_RUN_ID"])
+# Prints whether the rank was forked, and what it has from its launcher. Then it waits for SIGTERM.
+RANK = """
+import os, signal, torch
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+is_forked = os.getppid() != int(open("/proc/self/stat").read().split()[3])
+print(is_forked, os.getppid(), os.getpgid(0) == os.getpid(), hash("a"), torch.initial_seed(), flush=True)
+signal.sigwait([signal.SIGTERM])
+open("terminated", "w").close()
+"""
+
+
+@pytest.mark.torch
+def test_a_launchers_rank_has_its_parent_its_seeds_and_its_hooks(tmp_path: Path) -> None:
+    (tmp_path / "rank.py").write_text(RANK)
+    expected_hash = python("-c", "print(hash('a'))", env=os.environ | {"PYTHONHASHSEED": "0"}).strip()
+    with Fleet(tmp_path) as fleet:
+        runtime_dir = fleet.start().runtime_dir
+        with closing(Launch(runtime_dir, tmp_path, "run", "--team", "rank.py")) as launch:
+            launch.wait_for(f"True {launch.process.pid} True {expected_hash} 0\n")
+        wait_until((tmp_path / "terminated").exists, "the killed launcher's rank to get SIGTERM")
+
+
+@pytest.mark.parametrize("name", [forked.COLD, "PYTHONFAULTHANDLER", "PYTHONHASHSEED"])
 def test_variables_that_prevent_a_fork(name: str) -> None:
     assert python("-c", WAS_FORKED, env=os.environ | {name: "2" + os.environ.get(name, "")}) == "False\n"
 

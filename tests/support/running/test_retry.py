@@ -29,7 +29,9 @@ def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytes
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
-    pytester.makeini("[pytest]\naddopts = -p xdist.plugin -p support.running.retry")
+    pytester.makeini(
+        "[pytest]\naddopts = -p xdist.plugin -p support.running.cpu_time -p support.running.retry"
+    )
     return pytester
 
 

@@ -220,6 +220,7 @@ def test_a_late_worker_joins_and_a_passed_on_instruction_stops_it_without_the_la
     wait_until_gone(pids)
 
 
+@pytest.mark.cold_start  # The job's processes must be the worker's real descendants.
 def test_no_process_survives_its_worker_and_a_restarted_worker_rejoins(cluster):
     laptop, a, b = cluster.machines
     a.start_worker("--allow", "laptop", ready=False)
