@@ -136,7 +136,6 @@ def check_model(project, output, arguments, batches):
     assert float(last_loss) == pytest.approx(expected["total_loss"] / 1079, abs=2e-4)
 
 
-@pytest.mark.table("commands")
 def test_an_undisturbed_run_and_a_second_experiment(project):
     for arguments in (FAST, ["--lr", "0.3", "--patience", "2"]):
         (project.notes / "steps").write_text("")
@@ -166,7 +165,6 @@ def test_a_stop_and_a_resume(project):
     check_model(project, output, FAST, shuffled_batches())
 
 
-@pytest.mark.table("commands")
 def test_a_sweep_names_the_line_with_the_best_model(project):
     lines = [["--lr", rate, "--patience", "3"] for rate in ("0.5", "0.3")]
     results = [single_process(project.notes, line, shuffled_batches()) for line in lines]

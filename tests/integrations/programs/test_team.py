@@ -90,7 +90,6 @@ def assert_same_weights(directory, name, stock_name):
     )
 
 
-@pytest.mark.table("trainers")
 def test_a_trainer_in_a_child_process_resumes_after_ctrl_c_until_it_has_finished(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(COMMON + TRAINER)
     (tmp_path / "parent.py").write_text(PARENT)
@@ -208,6 +207,7 @@ assert not has_turn()
 """
 
 
+@pytest.mark.cold_start  # The hooks of --team are installed before Lightning is imported.
 def test_two_members_of_an_unseeded_lightning_program_match_the_stock_accumulation(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(HAS_TURN + UNSEEDED_LIGHTNING)
     frogzmq("run", "train.py", "stock", PYTHONHASHSEED="3").finish()
