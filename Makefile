@@ -5,6 +5,7 @@
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
 #   make exhaustive TABLES=merges            runs the cases of one table that CI leaves out (see CONTRIBUTING.md)
 #   make platforms ARGS=windows              runs one job: arm64, windows, versions, lowest, transformers, slurm, ray or programs
+#   make gpu ARGS=finetune                   runs one part: tests, finetune or steps
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
@@ -13,9 +14,9 @@ TABLES ?=
 PLATFORMS_CACHE ?= .platforms
 BIN = $(VENV)/bin
 PINS = -c constraints.txt
-INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile $(PINS)
-# pip would compile on one core, including the packages' own tests. Like pip, this ignores files that do not compile.
-COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' $(VENV)/lib || true
+INSTALL = UV_HTTP_TIMEOUT=180 $(BIN)/uv pip install --quiet --python $(BIN)/python $(PINS)
+# Nothing is compiled in advance, because few of the installed modules are used. Python must cache those.
+unexport PYTHONDONTWRITEBYTECODE
 # At most 8, because each pytest worker collects all tests and imports torch.
 CORES = $$($(BIN)/python -c 'from frogzmq.base.platform.processes import usable_cpu_count; print(min(usable_cpu_count(), 8))')
 STAMP = $(VENV)/.frogzmq-installed
@@ -27,9 +28,12 @@ all: test
 demo: $(STAMP)
 	@$(BIN)/python tools/demo $(ARGS)
 
+# Ends a run with its most expensive tests, and lists all in a file that is named after the target.
+CPU_TIMES = --cpu-times=build/cpu-times/$@.tsv
+
 # CONTRIBUTING.md describes the three tiers of tests: test, integration and soak.
 test: $(STAMP)
-	@$(BIN)/python -m pytest -n $(or $(JOBS),$(CORES)) --dist loadfile --tier=first $(ARGS)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),$(CORES)) --dist loadfile --tier=first $(CPU_TIMES) $(ARGS)
 
 # Runs failed tests once more, and lists those that pass then in a file that is named after the target.
 FLAKY = build/flaky/$@.txt
@@ -38,12 +42,14 @@ WITH_RETRY = -n $(or $(JOBS),$$(($(CORES) + 1))) --dist loadfile --retry-failed=
 
 integration: $(ECOSYSTEM)
 	@rm -f $(FLAKY)
-	@$(BIN)/python -m pytest $(WITH_RETRY) --tier=integration $(ARGS)
+	@$(BIN)/python -m pytest $(WITH_RETRY) --tier=integration $(CPU_TIMES) $(ARGS)
 	@$(MAKE) --no-print-directory portable
 
 # These simulate a worker's decisions in virtual time. Its other tests cover its files and processes.
 WORKER_SIMULATIONS = %simulation.py %/test_health.py %/test_lifecycle.py %/test_placement.py %/test_retries.py
-PORTABLE_WORKER_TESTS = $(filter-out $(WORKER_SIMULATIONS),$(wildcard tests/fleet/remote/worker/test_*.py))
+# These use no socket, process or lock.
+WORKER_UNITS = %/test_build.py %/test_device_problems.py %/test_log.py
+PORTABLE_WORKER_TESTS = $(filter-out $(WORKER_SIMULATIONS) $(WORKER_UNITS),$(wildcard tests/fleet/remote/worker/test_*.py))
 # The tests of everything that differs between the implementations, from polling to a team that loses a member.
 PORTABLE_TESTS ?= tests/base/platform tests/fabric/keys tests/base/test_files.py tests/fabric/memory/test_arena.py \
 	tests/fabric/daemon/transport tests/fabric/daemon/monitoring/test_published.py \
@@ -59,7 +65,7 @@ PORTABLE_TESTS ?= tests/base/platform tests/fabric/keys tests/base/test_files.py
 
 portable: $(STAMP)
 	@rm -f $(FLAKY)
-	@FROGZMQ_PLATFORM=portable $(BIN)/python -m pytest $(WITH_RETRY) $(PORTABLE_TESTS) $(ARGS)
+	@FROGZMQ_PLATFORM=portable $(BIN)/python -m pytest $(WITH_RETRY) $(CPU_TIMES) $(PORTABLE_TESTS) $(ARGS)
 
 soak: $(ECOSYSTEM)
 	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
@@ -123,6 +129,10 @@ bench: $(STAMP)
 comparison: $(ECOSYSTEM)
 	@$(BIN)/python tools/comparison $(ARGS)
 
+# Unlike the other targets, this uses the active environment, whose PyTorch suits the GPU, and installs nothing.
+gpu:
+	@$(PYTHON) tools/gpu $(ARGS)
+
 # Python 3.10 also needs tomli, and Windows colorama. pip cannot replace itself.
 constraints: $(STAMP)
 	mkdir -p build && sed -n 's/ ;.*//; /==/p' constraints.txt > build/pins.txt
@@ -140,23 +150,22 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo 'Setting up $(VENV). This installs PyTorch, which takes a few minutes the first time.'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || \
 	  { rm -rf $(VENV); echo 'python3 -m venv failed; on Debian and Ubuntu: apt install python3-venv' >&2; exit 1; }
+	@# pip's own settings may select a build of PyTorch, and uv does not read them.
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps $(PINS) torch uv
 	@$(INSTALL) -e '.[torch,dev]'
-	@$(COMPILE)
 	@touch $(STAMP)
 
 # Accelerate, Lightning and Transformers are large, and `make test` does not need them.
 $(ECOSYSTEM): $(STAMP)
 	@$(INSTALL) -e '.[torch,ecosystem]'
-	@$(COMPILE)
 	@touch $(ECOSYSTEM)
 
 $(DOCS): $(STAMP)
 	@$(INSTALL) -e '.[docs]'
-	@$(COMPILE)
 	@touch $(DOCS)
 
 clean:
 	rm -rf $(VENV) .platforms build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test integration portable soak platforms coverage release-check wheel exhaustive newest check docs bench comparison constraints format clean
+.PHONY: all demo test integration portable soak platforms coverage release-check wheel exhaustive newest check docs bench comparison gpu constraints format clean
