@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from support.devices.real_gpu import not_rehearsed
 from support.peers.processes import ROOT
 from torch.utils._device import _device_constructors
 
@@ -54,6 +55,7 @@ def test_another_thread_can_write_to_an_inference_tensor() -> None:
 
 
 @pytest.mark.cuda
+@not_rehearsed
 def test_staging_on_a_real_gpu() -> None:
     stream = torch.cuda.Stream()
     with torch.cuda.stream(stream):
