@@ -43,8 +43,8 @@ EDITED_OR_WRITTEN = "edited or written"  # a configuration, which counts as chan
 def is_installed(path: str | Path) -> bool:
     """Return whether a file belongs to Python, to frogzmq or to another installed package."""
     text = os.path.normcase(os.path.normpath(path))  # pathlib is too slow for thousands of modules
-    prefixes = tuple(os.path.normcase(directory) + os.sep for directory in _INSTALLED)
-    return not _LIBRARY_DIRECTORIES.isdisjoint(text.split(os.sep)) or text.startswith(prefixes)
+    prefixes = (os.path.normcase(directory) + os.sep for directory in _INSTALLED)
+    return not _LIBRARY_DIRECTORIES.isdisjoint(text.split(os.sep)) or any(map(text.startswith, prefixes))
 
 
 def describe_edit(changed: Collection[str], step: int, directory: str) -> str:
