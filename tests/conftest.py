@@ -9,7 +9,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from support.peers.processes import Fleet
 from support.ranks.pool import Pool
-from support.running import forked, portable
+from support.running import forked, portable, preloading
 
 from frogzmq.fabric.client import project_files
 from frogzmq.team.launch import process as script_process
@@ -70,6 +70,7 @@ def pytest_configure(config: pytest.Config) -> None:
     sources again.
     """
     settings.load_profile("frogzmq" if config.getoption("--exhaustive") else "frogzmq-seeded")
+    preloading.cache_commands()
     Fleet.shuffles_workers = config.getoption("--shuffle-workers")
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
     if not hasattr(config, "workerinput"):
@@ -248,6 +249,17 @@ def empty_script(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+def _ignoring_modules(names: set[str]) -> Callable[..., None]:
+    """Return a constructor with which each team need not search pytest's thousands of modules again."""
+    create = project_files.ProjectFiles.__init__
+
+    def create_ignoring(files: project_files.ProjectFiles, *args: Any, **kwargs: Any) -> None:
+        create(files, *args, **kwargs)
+        files._seen_modules |= names
+
+    return create_ignoring
+
+
 @pytest.fixture(autouse=True)
 def own_script(empty_script: Path) -> Iterator[None]:
     """Make each test a new script for the teams in this process, with a project that is not the checkout."""
@@ -259,6 +271,7 @@ def own_script(empty_script: Path) -> Iterator[None]:
         patch.setattr(
             project_files, "_INSTALLED", [*project_files._INSTALLED, str(Path(__file__).parents[1])]
         )
+        patch.setattr(project_files.ProjectFiles, "__init__", _ignoring_modules(set(sys.modules)))
         # An xdist worker has no script, so its arguments would be ignored like those of a notebook.
         patch.setattr(sys.modules["__main__"], "__file__", str(empty_script), raising=False)
         yield

@@ -49,6 +49,7 @@ def test_every_worker_must_have_finished_alone(other):
 
 
 @pytest.mark.integration
+@pytest.mark.cold_start  # The hooks are installed before torch is imported.
 def test_groups_stores_and_teams_are_noticed(tmp_path):
     mark = tmp_path / ALONE_FILE
     mark.touch()

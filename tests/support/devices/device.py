@@ -107,7 +107,7 @@ def _frogzmq_callers() -> list[tuple[str, str]]:
     if not caller.startswith(_PACKAGE) or caller.startswith(_SCRIPTS):
         return []
     own = [code for code in codes if code.co_filename.startswith(_PACKAGE)]
-    return [(Path(code.co_filename).relative_to(_PACKAGE).as_posix(), code.co_name) for code in own]
+    return [(code.co_filename.removeprefix(_PACKAGE).replace(os.sep, "/"), code.co_name) for code in own]
 
 
 def _check_use() -> None:

@@ -37,7 +37,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -52,7 +51,6 @@ SERVERS = {"peer": 3, "torch": 2, "frameworks": 1}
 The first of each set has the seed 0, which is the one that ``frogzmq run`` gives its ranks.
 """
 REPLY_TIMEOUT_S = 100.0  # the first request to a server waits for its imports
-POLL_INTERVAL_S = 0.02
 
 _OPTIONS = {
     "stdin",
@@ -214,7 +212,7 @@ class Popen(_StandardPopen):
     def poll(self) -> int | None:
         if not self._server:
             return super().poll()
-        if self.returncode is None:
+        if self.returncode is None and _exits_within(self.pid, 0):
             channel, remote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with channel:
                 with remote_end, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
@@ -228,14 +226,23 @@ class Popen(_StandardPopen):
     def wait(self, timeout: float | None = None) -> int:
         if not self._server:
             return super().wait(timeout)
-        started_at = time.monotonic()
-        delay = 0.001
         while (code := self.poll()) is None:
-            if timeout is not None and time.monotonic() - started_at >= timeout:
+            if not _exits_within(self.pid, timeout):
                 raise subprocess.TimeoutExpired(self.args, timeout)
-            time.sleep(delay)
-            delay = min(2 * delay, POLL_INTERVAL_S)
         return code
+
+
+def _exits_within(pid: int, timeout_s: float | None) -> bool:
+    try:
+        descriptor = os.pidfd_open(pid)
+    except ProcessLookupError:  # another thread has polled it
+        return True
+    try:
+        poller = select.poll()
+        poller.register(descriptor, select.POLLIN)
+        return bool(poller.poll(None if timeout_s is None else max(0, timeout_s) * 1000))
+    finally:
+        os.close(descriptor)
 
 
 def _reply(sock: socket.socket) -> str:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
+import typer.main
+import typer.testing
 from support.running.forked import ROOT
 
 _WITHOUT_TORCH = (
@@ -57,6 +60,11 @@ def _build_validators(model: type) -> None:
         _build_validators(subclass)
 
 
+def cache_commands() -> None:
+    """Make Typer build the tree of commands once, and not for each command that runs."""
+    typer.main.get_command = typer.testing._get_command = cache(typer.main.get_command)
+
+
 def load(kind: str) -> None:
     """Import the modules of a kind of server, except those of packages that are not installed."""
     for pattern in MODULES[kind]:
@@ -64,6 +72,9 @@ def load(kind: str) -> None:
             with suppress(ModuleNotFoundError):
                 importlib.import_module(name)
     _build_validators(importlib.import_module("pydantic").BaseModel)
+    if kind == "peer":
+        cache_commands()
+        typer.main.get_command(importlib.import_module("frogzmq.cli.main").app)
     if kind == "frameworks":
         with suppress(ImportError):  # The first call compiles thousands of regular expressions.
             importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("")

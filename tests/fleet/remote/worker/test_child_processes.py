@@ -40,6 +40,7 @@ sys.exit(int(codes[0]))
 
 
 @pytest.mark.parametrize("end", ["exit", "failure", "stop", "force", "killed launcher", "killed worker"])
+@pytest.mark.cold_start  # The job's first process finds the others as its descendants.
 def test_only_a_peer_outlives_its_job(tmp_path, end):
     with Cluster(tmp_path, "a") as cluster:
         [a] = cluster.machines
