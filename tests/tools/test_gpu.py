@@ -69,7 +69,8 @@ def test_a_failure_and_a_hang_hide_no_other_case_and_leave_no_process(load, part
 
     def pass_last(workspace):
         wait_until(lambda: "| fails |" in part.report.path.read_text(), "the failure")
-        wait_until(lambda: "still here" in (tmp_path / "logs/hangs-1.log").read_text(), "the hang")
+        log = tmp_path / "logs/hangs-1.log"
+        wait_until(lambda: log.exists() and "still here" in log.read_text(), "the hang")
         part.deadline = 1
         return "It worked."
 

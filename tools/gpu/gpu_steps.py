@@ -61,7 +61,10 @@ def link_obstacle() -> str:
     if shutil.which("unshare") is None:
         return "It needs Linux with `unshare`."
     command = sandboxed(["sh", "-c", LINK_PROBE])
-    probe = subprocess.run(command, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=False)
+    try:
+        probe = subprocess.run(command, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired:
+        return f"Creating an emulated link took more than {PROBE_TIMEOUT_S:g} s."
     if probe.returncode == 0:
         return ""
     error = " ".join(probe.stderr.split())
