@@ -73,7 +73,7 @@ def measure_memory(rank, size):
     sizes = []
     for step in range(50):
         train(model, rank, size, optimizer=optimizer, steps=1)
-        dist.all_reduce(torch.ones((1 << 20) + step, device=GPU), async_op=True)  # nobody waits for it
+        dist.all_reduce(torch.ones((1 << 20) + step, device=GPU), async_op=True)  # no rank waits for it
         sizes.append(memory_mib())
     dist.barrier()
     return sizes[9], sizes[-1]

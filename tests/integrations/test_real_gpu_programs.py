@@ -13,7 +13,7 @@ from support.peers.processes import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.ecosystem, pytest.mark.cuda, pytest.mark.timeout(300)]
 
-# NCCL itself would refuse two ranks on one GPU. Each rank acts as if it had a machine of its own.
+# NCCL itself would refuse two ranks on one GPU. Each rank acts as if it were on a separate machine.
 BEFORE_RANK = """
 import os
 os.environ["LOCAL_RANK"] = "0"

@@ -1,4 +1,4 @@
-"""``cpu_time``: a test's time includes that of a process which nobody waits for."""
+"""``cpu_time``: a test's time includes that of an orphaned process."""
 
 import os
 from pathlib import Path
