@@ -42,7 +42,6 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report every trainer t
 if os.environ.get("FROGZMQ_PLATFORM") == "portable":
     portable.extend_to_subprocesses()
 
-CAN_FORK = sys.platform == "linux"  # the fork servers need /proc
 FORK_SERVERS = pytest.StashKey[Path]()
 
 
@@ -75,7 +74,7 @@ def pytest_configure(config: pytest.Config) -> None:
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
     if not hasattr(config, "workerinput"):
         _use_own_cache(config)
-    if not CAN_FORK:
+    if not forked.CAN_FORK:
         return
     if hasattr(config, "workerinput"):
         config.stash[FORK_SERVERS] = Path(config.workerinput["fork_servers"])
@@ -104,7 +103,7 @@ def _use_own_cache(config: pytest.Config) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
     """Pass the directory of the fork servers to an xdist worker."""
-    if CAN_FORK:
+    if forked.CAN_FORK:
         node.workerinput["fork_servers"] = str(node.config.stash[FORK_SERVERS])
 
 
@@ -130,7 +129,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     """
     # A library can initialize CUDA while a fork server imports it. No forked process could then use the GPU.
     cold = item.get_closest_marker("cold_start") or _needs_gpu(item)
-    if CAN_FORK and not (cold or item.config.getoption("--cold-start")):
+    if forked.CAN_FORK and not (cold or item.config.getoption("--cold-start")):
         forked.enable(item.config.stash[FORK_SERVERS])
     environment = dict(os.environ)
     try:

@@ -43,6 +43,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[3]
+CAN_FORK = hasattr(os, "pidfd_open")  # The servers need Linux. conda-forge's Python lacks this function.
 COLD = "TEST_COLD_START"
 """Name of an environment variable. A process that has it set is never forked."""
 SERVERS = {"peer": 3, "torch": 2, "frameworks": 1}

@@ -21,7 +21,7 @@ from support.running.waiting import DEADLINE_S, wait_until
 
 from frogzmq.base.compat import SAFE_PATH
 
-pytestmark = [pytest.mark.integration, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(not forked.CAN_FORK, reason="cannot fork here")]
 
 # Prints whether the process was forked, then all attributes that must be the same either way.
 DESCRIBE = """
