@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import os
 import subprocess
 import sys
-import tarfile
 from contextlib import closing
 from importlib.util import find_spec
 
@@ -132,8 +130,7 @@ def old_source(request, tmp_path_factory):
     if archive.returncode:
         pytest.skip("needs the repository's history")
     directory = tmp_path_factory.mktemp("release")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(directory, filter="data")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return directory
 
 

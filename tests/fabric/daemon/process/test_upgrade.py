@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -45,8 +43,7 @@ def old_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     if archive.returncode:
         pytest.skip("needs the repository's history")
     directory = tmp_path_factory.mktemp("release")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(directory, filter="data")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return {"PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
 
 
