@@ -314,8 +314,8 @@ def test_a_donor_copies_its_state_in_the_training_thread(members: Members, kind:
 def fine_tune_with_diloco(kind: str, frozen: str, checkpoint: Path, size: int) -> tuple[int, dict[str, Any]]:
     """Train half of a bfloat16 model until the team has had ``size`` members. Return the first step too."""
     where = select(kind)
-    model = many_layers(where, torch.bfloat16)
-    model[:20].requires_grad_(False)
+    model = many_layers(where, torch.bfloat16)[:16]
+    model[:4].requires_grad_(False)
     optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], foreach=False)
     outer = DiLoCo(model, every=3, fragments=3)
     saving = {"checkpoint": Checkpoint(checkpoint, steps=1), "resume": "always"}

@@ -49,12 +49,12 @@ def compare(
             for op in ops:
                 dtype = getattr(torch, name)
                 reduce = getattr(dist.ReduceOp, op)
+                values = make_input(rank, n, dtype, op)
                 for collective, call in CALLS.items():
                     if collective.startswith("reduce_scatter") and (not n or (always_sums and op != "SUM")):
                         continue
                     actual, expected = (
-                        call(rank, size, make_input(rank, n, dtype, op), reduce, group)
-                        for group in (None, gloo)
+                        call(rank, size, values.clone(), reduce, group) for group in (None, gloo)
                     )
                     count += 1
                     if not torch.equal(bits(actual), bits(expected)):
@@ -203,17 +203,15 @@ def test_every_cell_matches_gloo_at_5_million_elements(pool: Pool, placement: li
         check(pool, placement, (BIG,), names=(name,))
 
 
-def train(rank: int, size: int, bucket_view: bool, steps: int) -> tuple[str, str]:
+def train(rank: int, size: int, digits: tuple, bucket_view: bool, steps: int) -> tuple[str, str]:
     """Train on the digits dataset with DDP, over Gloo and over frogzmq. Return both parameter hashes."""
     from hashlib import sha256
 
-    from sklearn.datasets import load_digits
     from torch import nn
     from torch.nn.parallel import DistributedDataParallel
 
-    data = load_digits()
-    pixels = torch.tensor(data.data, dtype=torch.float32) / 16
-    labels = torch.tensor(data.target)
+    pixels = torch.tensor(digits[0], dtype=torch.float32) / 16
+    labels = torch.tensor(digits[1])
     gloo = dist.new_group(backend="gloo")
     hashes = []
     for group in (gloo, None):
@@ -234,5 +232,8 @@ def train(rank: int, size: int, bucket_view: bool, steps: int) -> tuple[str, str
 
 @pytest.mark.parametrize("bucket_view", [True, False])
 def test_training_ends_with_the_same_parameters_as_with_gloo(pool: Pool, bucket_view: bool):
-    hashes = pool.run(train, [0, 0, 1], bucket_view, 200, options={"order": "gloo"}, deadline_s=200.0)
+    from sklearn.datasets import load_digits
+
+    digits = load_digits(return_X_y=True)
+    hashes = pool.run(train, [0, 0, 1], digits, bucket_view, 200, options={"order": "gloo"}, deadline_s=200.0)
     assert len({digest for pair in hashes for digest in pair}) == 1
