@@ -37,8 +37,8 @@ test: $(STAMP)
 
 # Runs failed tests once more, and lists those that pass then in a file that is named after the target.
 FLAKY = build/flaky/$@.txt
-# These tests also wait for processes, so one more worker keeps the cores busy.
-WITH_RETRY = -n $(or $(JOBS),$$(($(CORES) + 1))) --dist loadfile --retry-failed=$(FLAKY)
+# These tests also wait for processes, so two more workers keep the cores busy.
+WITH_RETRY = -n $(or $(JOBS),$$(($(CORES) + 2))) --dist loadfile --retry-failed=$(FLAKY)
 
 integration: $(ECOSYSTEM)
 	@rm -f $(FLAKY)
@@ -144,7 +144,7 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-$(STAMP): pyproject.toml constraints.txt
+$(STAMP): pyproject.toml constraints.txt tests/support/running/lazy_gc.pth
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
 	  { echo 'frogzmq needs Python 3.10 or later. Select an interpreter with: make ... PYTHON=/path/to/python3' >&2; exit 1; }
 	@echo 'Setting up $(VENV). This installs PyTorch, which takes a few minutes the first time.'
@@ -153,6 +153,7 @@ $(STAMP): pyproject.toml constraints.txt
 	@# pip's own settings may select a build of PyTorch, and uv does not read them.
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps $(PINS) torch uv
 	@$(INSTALL) -e '.[torch,dev]'
+	@cp tests/support/running/lazy_gc.pth $(VENV)/lib/python*/site-packages
 	@touch $(STAMP)
 
 # Accelerate, Lightning and Transformers are large, and `make test` does not need them.

@@ -70,6 +70,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     settings.load_profile("frogzmq" if config.getoption("--exhaustive") else "frogzmq-seeded")
     preloading.cache_commands()
+    if not config.getoption("--cold-start"):
+        os.environ["TEST_LAZY_GC"] = "1"  # see support/running/lazy_gc.pth
     Fleet.shuffles_workers = config.getoption("--shuffle-workers")
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
     if not hasattr(config, "workerinput"):

@@ -40,6 +40,7 @@ PYTHON_VERSION = sysconfig.get_python_version()
 SITE_PACKAGES = Path(sysconfig.get_path("purelib"))
 GLOBAL_INSTALLER_SETTINGS = ("/etc/pip.conf", "/etc/xdg/pip/pip.conf", "/etc/uv/uv.toml")
 DISK_BYTES = 8 << 30
+LAZY_GC = "import atexit, gc; gc.set_threshold(50_000); atexit.register(gc.freeze)"  # as in lazy_gc.pth
 
 
 @functools.cache
@@ -365,7 +366,7 @@ class Machine:
         links.mkdir()
         for name in set(os.listdir(SITE_PACKAGES)) - hidden:
             (links / name).symlink_to(self._lab.root / "packages" / name)
-        self.write(environment / f"lib/python{PYTHON_VERSION}/site-packages/lab.pth", f"{links}\n")
+        self.write(environment / f"lib/python{PYTHON_VERSION}/site-packages/lab.pth", f"{links}\n{LAZY_GC}\n")
         if "uv" not in hidden:
             (links / "bin").mkdir()  # uv looks for its binary here, next to its package
             (links / "bin/uv").symlink_to(self._lab.root / "scripts/uv")

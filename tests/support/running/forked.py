@@ -9,7 +9,7 @@ session, process group, signal dispositions, limits, CPU affinity and namespaces
 fresh random seeds and exits through the interpreter's normal shutdown. It differs in three ways:
 
 - Modules are already imported, so start-up time, memory use and import order are not realistic. The hooks of
-  ``--team`` and ``--as-backend`` are installed after those imports.
+  ``--team`` and ``--as-backend`` are installed after those imports. Those modules are never unloaded.
 - Its parent is the fork server. Use ``poll`` and ``wait``, not ``os.waitpid``. In a launcher's process,
   ``os.getppid`` and the parent-death signal are imitated, but ``/proc`` and psutil show the real parent.
 - It shares its hash seed with some other processes. Consecutive starts use servers with different seeds.

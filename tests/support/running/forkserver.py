@@ -186,8 +186,13 @@ def main() -> None:
     if sys.argv[4] == "lazy" and 0 in select.select([0, sock], [], [])[0]:
         return
     before = dict(os.environ)
+    started_with = set(sys.modules)
+    preloaded: list[str] = []
+    atexit.unregister(gc.freeze)  # see lazy_gc.pth; a child's own garbage is cheap to collect
+    atexit.register(_keep_loaded, preloaded)  # It runs after the functions that those modules register.
     gc.disable()
     preloading.load(kind)
+    preloaded += sys.modules.keys() - started_with
     gc.freeze()  # collections in the children would otherwise copy most pages
     if "triton" in sys.modules:  # it comes with CUDA builds of torch, and reports frozen objects as leaks
         atexit.register(gc.unfreeze)
@@ -202,6 +207,13 @@ def main() -> None:
         if "TORCHELASTIC_RUN_ID" in placeholder.env:
             _imitate_parent(placeholder.requester)
         _run(placeholder.command, placeholder.cwd)
+
+
+def _keep_loaded(names: list[str]) -> None:
+    """Hide modules from the interpreter's shutdown. Unloading them would copy most of the server's pages."""
+    gc.collect()  # while finalizers can still import them
+    modules = [sys.modules.pop(name, None) for name in names]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
 
 
 def _serve(sock: socket.socket, kind: str) -> Placeholder | None:
