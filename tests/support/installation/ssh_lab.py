@@ -40,7 +40,7 @@ PYTHON_VERSION = sysconfig.get_python_version()
 SITE_PACKAGES = Path(sysconfig.get_path("purelib"))
 GLOBAL_INSTALLER_SETTINGS = ("/etc/pip.conf", "/etc/xdg/pip/pip.conf", "/etc/uv/uv.toml")
 DISK_BYTES = 8 << 30
-LAZY_GC = "import atexit, gc; gc.set_threshold(50_000); atexit.register(gc.freeze)"  # as in lazy_gc.pth
+LAZY_GC = Path(__file__).parents[1] / "running/lazy_gc.pth"
 
 
 @functools.cache
@@ -142,6 +142,7 @@ class Machine:
             "XDG_RUNTIME_DIR": f"/run/user/{self.uid}",
             "LANG": "C.UTF-8",
             "COLUMNS": "200",
+            "TEST_LAZY_GC": "1",
         }
         (self._root / "etc").mkdir(parents=True)
         for directory in (self.home, self.bin, self.sudo_calls.parent):
@@ -366,7 +367,8 @@ class Machine:
         links.mkdir()
         for name in set(os.listdir(SITE_PACKAGES)) - hidden:
             (links / name).symlink_to(self._lab.root / "packages" / name)
-        self.write(environment / f"lib/python{PYTHON_VERSION}/site-packages/lab.pth", f"{links}\n{LAZY_GC}\n")
+        self.write(environment / f"lib/python{PYTHON_VERSION}/site-packages/lab.pth", f"{links}\n")
+        self.write(environment / f"lib/python{PYTHON_VERSION}/site-packages/lazy_gc.pth", LAZY_GC.read_text())
         if "uv" not in hidden:
             (links / "bin").mkdir()  # uv looks for its binary here, next to its package
             (links / "bin/uv").symlink_to(self._lab.root / "scripts/uv")
