@@ -28,7 +28,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python tools/gpu", description=__doc__)
     parser.add_argument("parts", nargs="*", help=f"any of {', '.join(PARTS)} (default: all)")
     parser.add_argument("-k", default="", metavar="TEXT", help="run only the cases whose names contain TEXT")
-    parser.add_argument("--out", type=Path, default=ROOT / "build/gpu", help="for the report and the logs")
+    parser.add_argument("--out", type=Path, default=ROOT / "build/gpu", help="the directory for the report")
     args = parser.parse_args()
     if unknown := set(args.parts) - set(PARTS):
         parser.error(f"There is no part '{min(unknown)}'. Choose from {', '.join(PARTS)}.")
@@ -41,7 +41,10 @@ def main() -> int:
     interrupt_on_signals()
     machine = inspect_machine()
     print(machine.headline(), flush=True)
-    report = Report(args.out.resolve(), machine, [case for cases in chosen.values() for case in cases])
+    try:
+        report = Report(args.out.resolve(), machine, [case for cases in chosen.values() for case in cases])
+    except OSError as error:
+        parser.error(f"Cannot write the report into {args.out}: {error.strerror}. Choose another --out.")
     try:
         for name, cases in chosen.items():
             if cases:

@@ -34,7 +34,7 @@ def run_doctor(workspace: Workspace) -> str:
     device = workspace.part.machine.device
     doctor = workspace.start(sys.executable, "-m", "frogzmq", "doctor", "--device", device)
     workspace.details = workspace.finish(doctor)
-    return "Its output is below."
+    return "The report has its output."
 
 
 CASES = {"cuda tests": run_tests, "doctor --device": run_doctor}
