@@ -55,9 +55,9 @@ class Training:
             time.sleep(len(samples) / self.plan.samples_per_s[MACHINE])
         return nn.functional.cross_entropy(model(self.x[samples].long()), self.y[samples])
 
-    def weight(self, samples: Tensor) -> int | None:
-        """Return the weight of the loss in a team, unless it is the number of samples."""
-        return None
+    def weight(self, samples: Tensor) -> int:
+        """Return the weight of the loss in a team. Without one, a replayed gradient would not be split."""
+        return len(samples)
 
     def update(self) -> None:
         self.optimizer.step()

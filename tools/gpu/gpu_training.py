@@ -101,9 +101,6 @@ class DeviceTraining(Training):
         with torch.autocast(self.device.type, self.dtype):
             return model(self.x[samples], labels=self.y[samples]).loss
 
-    def weight(self, samples: Tensor) -> int:
-        return len(samples)
-
     @torch.no_grad()
     def held_out_loss(self) -> float:
         """Return the norm of the weights' change, by which machines and systems are compared."""
