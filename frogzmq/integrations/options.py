@@ -107,11 +107,11 @@ class TeamOptions:
             ConfigError: If the script asks to split the batches of a batch sampler.
         """
         whole, split = option("whole_batches=True"), option("whole_batches=False")
-        advice = f"To use all members, raise {accumulation}"
+        larger = f"raise {accumulation}, which enlarges the global batch"
         if flag and self.program_run is not None:
-            advice = (
-                f"To use all members, pass {flag} N to `frogzmq run`, which multiplies the program's batches "
-                "per step by N. That enlarges the global batch, and begins a new run"
+            larger = (
+                f"pass {flag} N to `frogzmq run`, which multiplies the program's batches per step by N. That "
+                "enlarges the global batch, and begins a new run"
             )
         if data.batch_size is None:
             if self.whole_batches is False:
@@ -119,10 +119,16 @@ class TeamOptions:
                     f"{self._caller}: The training DataLoader has a custom batch_sampler, whose batches "
                     f"cannot be split. Pass {whole}."
                 )
-            is_whole, advice = True, f"The batch sampler's batches cannot be split. {advice}."
+            is_whole, advice = (
+                True,
+                f"The batch sampler's batches cannot be split. To use all members, {larger}.",
+            )
         else:
             is_whole = bool(self.whole_batches)
-            advice += f". If the loss is a plain mean, you can pass {split} to {self._caller} instead."
+            advice = (
+                f"To use all members, pass {split} to {self._caller}. That is exact if the loss is a mean "
+                f"over samples or tokens that do not affect each other. Otherwise, {larger}."
+            )
             if self.whole_batches is None and reason and not self.uses_diloco:
                 is_whole, advice = True, f"Batches are not split because {reason}. {advice}"
         return Division(

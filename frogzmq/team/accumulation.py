@@ -5,14 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from itertools import islice
-from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.wire.team import Weighting
-from frogzmq.team.losses import Term, check_terms, leading_term, weighting_problem
+from frogzmq.fabric.wire.team import LossForm, Weighting
+from frogzmq.team.losses import Reading
 from frogzmq.team.schedule import Spans, count, union
 
 
@@ -24,21 +23,11 @@ def scale_gradients(model: nn.Module, factor: float) -> None:
             parameter.grad.mul_(factor)
 
 
-class _ReadLoss(NamedTuple):
-    """A pass that its loss weights. ``size`` stands in for ``weight``, which is None for the samples."""
-
-    terms: list[Term]
-    samples: int
-    size: int
-    weight: Tensor | float | None
-
-
 class Accumulator:
     """Sums the gradients of a batch's parts (its micro-batches), each weighted by its samples or tokens.
 
     The total weight is known only after the last part. Until then, ``.grad`` holds the weighted sum divided
     by ``unit``. For a batch with one backward pass, ``unit`` is its weight, so ``.grad`` is not rescaled.
-    Unless the batch ``is_split``, a loss without an explicit weight is weighted by its samples.
 
     Under autocast, a float32 gradient ends in zero bits, which need not be sent. Multiplying it by anything
     but a power of two would fill them. If there is a ``sent_unit``, the losses are therefore scaled so that
@@ -47,16 +36,14 @@ class Accumulator:
     Attributes:
         sent_unit: Returns the unit in which the gradient will be sent. None if its bits do not matter.
         weight: The total weight so far. Until ``settle``, it has upper bounds for the weights on a device.
-        weightings: How the passes were weighted. It is complete after ``settle``.
+        is_weighted: Whether the script has passed the weights.
+        forms: Those of the losses that have been read. It is complete after ``settle``.
         skipped: The samples of the parts that had no backward pass.
         passes: The number of backward passes so far, and ``part_passes`` that of the current part.
         is_complete: Whether the gradient has been handed to the optimizer.
     """
 
-    def __init__(
-        self, model: nn.Module, samples: int, weight_per_sample: float, is_split: bool = False
-    ) -> None:
-        self._is_split = is_split
+    def __init__(self, model: nn.Module, samples: int, weight_per_sample: float) -> None:
         self._model = model
         self._samples = samples
         self._weight_per_sample = weight_per_sample  # an estimate
@@ -77,8 +64,10 @@ class Accumulator:
         self.part_passes = 0
         self._pass_weight: Tensor | float = 0.0
         self._is_plain = False  # whether the latest pass was a plain backward() that is weighted by samples
-        self.weightings: set[Weighting] = set()
-        self._unsettled: list[_ReadLoss] = []
+        self.is_weighted = False
+        self._is_by_samples = False
+        self.forms: set[LossForm] = set()
+        self._unsettled: list[Reading] = []
         self._loss_sum: Tensor | float | None = None
         self._watched: list[tuple[nn.Parameter, Tensor, int]] = []  # with their gradients and versions
 
@@ -97,8 +86,7 @@ class Accumulator:
 
     def prepare_unscaled_pass(self) -> None:
         """Convert a sum by samples, so that a pass whose loss cannot be scaled may add to it."""
-        is_by_samples = not self.weightings.isdisjoint({Weighting.ASSUMED, Weighting.SUM})
-        if is_by_samples and self.in_part and not (self.in_pass or self.is_complete):
+        if self._is_by_samples and self.in_part and not (self.in_pass or self.is_complete):
             self._convert(count(self.part))
 
     def _sendable(self, unit: float) -> float:
@@ -128,18 +116,18 @@ class Accumulator:
         self.skipped = self._ended_parts
         self.in_pass = False
         self.weight = 0.0
-        self._unsettled = []
+        self.forms, self._unsettled = set(), []
         self._loss_sum = None if self._loss_sum is None else 0.0
         self._watched = []
 
     def start_pass(
-        self, weight: float | None, terms: list[Term], *, is_plain: bool = False
+        self, weight: float | None, reading: Reading | None, *, is_plain: bool = False
     ) -> Tensor | float:
-        """Record a backward pass, and return the factor for its loss, which has these ``terms``.
+        """Record a backward pass, and return the factor for its loss.
 
-        The loss of a plain ``backward()`` is scaled only if its terms require that.
+        The loss of a plain ``backward()`` is scaled only if its ``reading`` requires that.
         """
-        if self.passes and (Weighting.EXPLICIT in self.weightings) != (weight is not None):
+        if self.passes and self.is_weighted != (weight is not None):
             raise ConfigError("Pass weight= to team.backward() for all micro-batches of a step, or for none.")
         if not self.part_passes:
             self._check_not_cleared()
@@ -147,16 +135,19 @@ class Accumulator:
         self.part_passes += 1
         self.in_pass = True
         self._is_plain = False
-        return self._weigh_by_terms(terms, is_plain) if weight is None else self._weigh_explicitly(weight)
+        return self._weigh_as_read(reading, is_plain) if weight is None else self._weigh_explicitly(weight)
 
-    def notice_pass(self) -> None:
+    def notice_pass(self, reading: Reading | None) -> None:
         """Record a plain backward pass that has already added to a gradient."""
-        if self.unit not in (0, count(self.part)) and Weighting.EXPLICIT not in self.weightings:
-            raise ConfigError(
-                "The team cannot weight this backward() call like the earlier ones of the step. Call "
-                "team.backward(loss) for all of them."
-            )
-        self.start_pass(None, [Term()], is_plain=True)
+        # A loss that was read is unknown, so its step will be undone unless that is one whole batch.
+        if self.unit not in (0, count(self.part)) and not self.is_weighted:
+            if reading is None:
+                raise ConfigError(
+                    "The team cannot weight this backward() call like the earlier ones of the step. Call "
+                    "team.backward(loss) for all of them."
+                )
+            self.forms.add(LossForm(count(self.part), Weighting.DENOMINATOR))
+        self.start_pass(None, reading, is_plain=True)
 
     def _weigh_explicitly(self, weight: float) -> float:
         samples = count(self.part)
@@ -164,53 +155,53 @@ class Accumulator:
             # An estimate of the total keeps the factors small, so that float16 gradients do not overflow.
             estimate = self._samples * max(weight / samples, self._weight_per_sample)
             self.unit = self._sendable(weight if samples == self._samples else estimate)
-        self.weightings.add(Weighting.EXPLICIT)
+        self.is_weighted = True
         self.weight += weight
         self._pass_weight = weight
         return weight / self.unit if weight else 0.0
 
-    def _weigh_by_terms(self, terms: list[Term], is_plain: bool) -> Tensor | float:
+    def _weigh_as_read(self, reading: Reading | None, is_plain: bool) -> Tensor | float:
         samples = count(self.part)
-        term = leading_term(terms) if self._is_split else Term()
-        weight = None if term.size is None else term.weight()
-        self._unsettled.append(_ReadLoss(terms, samples, term.size or 0, weight))
-        if weight is not None:
-            self.unit = self.unit or self._sendable(term.size or samples)
-            self.weight += term.size or 0
-            self._pass_weight = weight
-            return weight / self.unit
+        if reading is not None:
+            self._unsettled.append(reading)
+        if reading is not None and reading.weighting is Weighting.DENOMINATOR:
+            self.unit = self.unit or self._sendable(reading.size or samples)
+            self.weight += reading.size
+            self._pass_weight = reading.weight
+            return reading.weight / self.unit
         self._is_plain = is_plain
+        self._is_by_samples = True
         self._convert(samples if is_plain else self._sendable(samples))
-        self.weightings.add(Weighting.SUM if term.is_sum else Weighting.ASSUMED)
         if self.part_passes == 1:
             self.weight += samples
         # The members exchange a sum as a mean. Its result is multiplied by the number of samples.
-        self._pass_weight = 1.0 if term.is_sum else samples
+        self._pass_weight = 1.0 if reading and reading.weighting is Weighting.SUM else samples
         return self._pass_weight / self.unit
 
+    @property
+    def may_be_sum(self) -> bool:
+        return any(reading.may_be_sum for reading in self._unsettled)
+
     def settle(self) -> None:
-        """Read the weights from their device, once the last pass has ended, and check that they fit."""
+        """Read the weights and the forms from their device, once the last pass has ended."""
         unsettled, self._unsettled = self._unsettled, []
-        for loss in unsettled:
-            check_terms(loss.terms, loss.samples)
-            if loss.weight is not None:
-                weight = float(loss.weight)
-                self.weight += weight - loss.size
-                self.weightings.add(Weighting.EVEN if weight == loss.samples else Weighting.UNEVEN)
-        if problem := weighting_problem(self.weightings):
-            raise ConfigError(problem)
+        for reading in unsettled:
+            weight, form = reading.settle()
+            self.weight += weight - reading.size
+            if form is not None:
+                self.forms.add(form)
 
     @property
     def divisor(self) -> float:
         """What the weighted sums of the gradients and of the losses must be divided by."""
-        return 1.0 if Weighting.SUM in self.weightings else self.weight
+        return 1.0 if any(form.weighting == Weighting.SUM for form in self.forms) else self.weight
 
     def start_passes(self, weight: float, unit: float, *, may_scale: bool) -> float:
         """Record all backward passes of a part, and return the factor for their losses.
 
         Their weighted gradient is their sum times ``unit``. Unless ``may_scale``, the factor is 1.
         """
-        self.start_pass(0.0, [])
+        self.start_pass(0.0, None)
         self._convert(self._sendable(unit) if may_scale else unit)
         self.weight += weight
         self._pass_weight = unit

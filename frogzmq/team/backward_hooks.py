@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from frogzmq.backend.errors import untraced
-from frogzmq.team.losses import leaves
+from frogzmq.team.loss_terms import leaves
 
 
 class _Observers(threading.local):

@@ -89,6 +89,7 @@ class Loop(Protocol):
     feed: BatchFeed
     counted: dict[str, Spans]
     skipped: Spans
+    is_undone: bool
 
     @property
     def epoch(self) -> int: ...

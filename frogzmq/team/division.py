@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from frogzmq.base.text import plural
 from frogzmq.errors import ConfigError
 from frogzmq.team.data.orders import Indices
 
@@ -18,8 +19,10 @@ class Division:
         allows_idle: Whether the loop can take a step that has no micro-batch.
         announces_idle: Whether the loop gets None before the exchange of such a step. A framework's hooks can
             then change which parameters are trained, as they do on the other members.
+        finishes_undone_steps: Whether the script runs on after the backward pass of a step that is undone.
         costs: The cost of each sample by dataset index, such as its number of tokens.
         idle_advice: Logged once if a step has fewer whole micro-batches than there are members.
+        weighted_backward: How the script passes the weight of a loss.
         small_step_advice: The same for a step that is split and has too few samples. It follows "because".
         estimates_speedup: Whether time is proportional to the work, as the estimate of the speedup assumes.
         may_shrink: Whether smaller micro-batches give the same gradient.
@@ -29,15 +32,33 @@ class Division:
     whole: bool = False
     allows_idle: bool = False
     announces_idle: bool = False
+    finishes_undone_steps: bool = True
     costs: Indices | None = None
     idle_advice: str = (
-        "To use all members, give each step more micro-batches. If the loss is a plain mean over samples or "
-        "tokens, you can pass whole_batches=False instead."
+        "whole_batches=False uses all members. That is exact if the samples of a batch do not affect each "
+        "other. Otherwise, give each step more micro-batches."
     )
+    weighted_backward: str = "team.backward(loss, weight=len(x))"
     small_step_advice: str = ""
     estimates_speedup: bool = True
     may_shrink: bool = False
     smaller_batches: str = "Pass a smaller micro_batch_size to team.batches()"
+
+    @property
+    def weight_advice(self) -> str:
+        """Return why the batches of an unknown loss stay whole, and how to split them."""
+        return (
+            "Batches stay whole because the team does not know how this loss recombines. If it is a mean "
+            "over samples that do not affect each other, plus any penalty on the weights, "
+            f"{self.weighted_backward} splits them exactly. For a mean over tokens or a mask, the weight is "
+            "their count."
+        )
+
+    def explain_accumulation(self, size: int) -> str:
+        return (
+            f"A step's loss is the mean over its micro-batches of {plural(size, 'sample')}, as in a loop "
+            f"that accumulates them without a team. {self.weight_advice}"
+        )
 
 
 def as_division(whole_batches: Any, has_micro_batches: bool) -> Division:

@@ -23,7 +23,14 @@ from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
 from frogzmq.fabric.wire.runs import RunChoice
-from frogzmq.fabric.wire.team import RUN_ID_BYTES, UNBOUNDED_END, MetricTotal, MetricTotals, Position
+from frogzmq.fabric.wire.team import (
+    RUN_ID_BYTES,
+    UNBOUNDED_END,
+    LossForm,
+    MetricTotal,
+    MetricTotals,
+    Position,
+)
 from frogzmq.streaming.tensor import streams_of
 from frogzmq.team import losses, out_of_memory, schedule
 from frogzmq.team.accumulation import Accumulator
@@ -33,7 +40,6 @@ from frogzmq.team.context import TeamContext
 from frogzmq.team.cores import CoreShare
 from frogzmq.team.data.batching import Batcher
 from frogzmq.team.data.feed import BatchFeed, LocalBatch
-from frogzmq.team.data.inspection import has_padded_labels
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, seed_generators
 from frogzmq.team.division import Division
@@ -110,6 +116,7 @@ class TrainingLoop(ABC):
         shares: The size of each member's local batch, by name.
         loss: The loss of the latest global batch, if it is known.
         syncs: False inside ``Team.no_sync``.
+        is_undone: Whether the current step will be undone and repeated. It is known after its backward pass.
     """
 
     def __init__(self, plan: LoopPlan) -> None:
@@ -130,8 +137,7 @@ class TrainingLoop(ABC):
         self._accumulator = Accumulator(model, 0, 1.0)
         self._is_last_part = True
         self._in_team_backward = False
-        self._reads_losses = True  # False if no batch is ever split
-        self._batch: Any = None  # the current batch, until its backward pass
+        self._is_split = False  # whether the current step has several parts
         self._member: TeamMember | None = None
         self._signals: SignalGuard | None = None
         self._iterator: Callable[[], Batches | None] = lambda: None
@@ -142,6 +148,7 @@ class TrainingLoop(ABC):
         self.shares: dict[str, int] = {}
         self.loss: float | None = None
         self.syncs = True
+        self.is_undone = False
 
     # --------------------------------------------------------------------- provided by each kind of loop
     @property
@@ -159,6 +166,11 @@ class TrainingLoop(ABC):
     @property
     @abstractmethod
     def metrics(self) -> dict[str, float]: ...
+
+    @property
+    @abstractmethod
+    def _loss_forms(self) -> list[LossForm] | None:
+        """The forms that the loss has had, or None if it need not be read, because nothing is split."""
 
     @abstractmethod
     def _join(self) -> TeamMember: ...
@@ -256,6 +268,7 @@ class TrainingLoop(ABC):
     def run(self) -> Generator[Any, None, None]:
         """Join the team, yield this member's batches, and leave."""
         pid = os.getpid()
+        losses.are_nodes_readable()  # not within a step, whose time is measured
         self._model.zero_grad()  # an interrupted loop, even of another Team, can leave gradients behind
         try:
             self._member = member = self._join()
@@ -300,7 +313,6 @@ class TrainingLoop(ABC):
         finally:
             atexit.unregister(self.close_iterator)
             self.is_running = False
-            self._batch = None
             self._loss_scaling.close()
             if os.getpid() == pid:  # a forked child, such as a DataLoader worker, is not a member
                 self._close(signals, clean, reason)
@@ -354,8 +366,10 @@ class TrainingLoop(ABC):
         self.loaded = batch.spans
         self._loss_scaling.start_step()
         self.feed.start(batch, upcoming)
-        is_split = batch.spans != batch.step or len(self.feed.parts) > 1 or self.plan.division.may_shrink
-        accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample, is_split)
+        self._is_split = (
+            batch.spans != batch.step or len(self.feed.parts) > 1 or self.plan.division.may_shrink
+        )
+        accumulator = Accumulator(self._model, schedule.count(batch.spans), weight_per_sample)
         self._accumulator = accumulator
         if self.plan.has_micro_batches:
             self._is_last_part = False
@@ -383,10 +397,18 @@ class TrainingLoop(ABC):
                 accumulator.end_part()
                 index += 1
                 self._after_micro_batch(index)
+                if index == 1 and accumulator.may_be_sum:
+                    self._vary_sizes(parts)
             else:  # no backward pass has ended the step
                 if not parts:
                     self._loss_scaling.initialize()
                 self._complete_gradient()
+
+    def _vary_sizes(self, parts: list[Spans]) -> None:
+        """Give a loss a second size, which tells a sum from a mean. Frameworks have counted their batches."""
+        sizes = {*map(schedule.count, parts), *(form.samples for form in self._loss_forms or ())}
+        if len(parts) > 1 and len(sizes) == 1 and self.plan.state.is_handwritten:
+            self.feed.halve(1)
 
     def shrink_micro_batches(self) -> bool:
         """Start this member's share again in smaller micro-batches, after the current one ran out of memory.
@@ -398,7 +420,7 @@ class TrainingLoop(ABC):
             out_of_memory.set_remedy(f"It was computing one sample. {out_of_memory.ONE_SAMPLE_REMEDY}")
             return False
         size = (failed + 1) // 2
-        may_shrink = self.plan.division.may_shrink and not batcher.is_whole
+        may_shrink = self.plan.division.may_shrink and not (batcher.is_whole or batcher.whole_size)
         if not may_shrink or self._accumulator.is_complete or size < batcher.min_size:
             return False
         self.member.log(
@@ -427,8 +449,7 @@ class TrainingLoop(ABC):
         self._core_share.divide(
             other for other in self.member.computing_teammates() if str(other) not in idle
         )
-        self._batch = self.feed.load(index)
-        return self._batch
+        return self.feed.load(index)
 
     # --------------------------------------------------------------------------------------- backward
     def backward(self, loss: Tensor, weight: float | None) -> None:
@@ -436,7 +457,7 @@ class TrainingLoop(ABC):
         self._check_backward_allowed()
         accumulator = self._accumulator
         scaled, unscaled = self._loss_scaling.scaled_and_unscaled(loss)
-        factor = self._start_pass(weight, loss, is_plain=False)
+        factor = accumulator.start_pass(weight, self._read(scaled) if weight is None else None)
         accumulator.add_loss(unscaled)
         if isinstance(factor, Tensor) or factor:  # with a weight of 0, the mean loss is usually NaN
             self._in_team_backward = True
@@ -475,28 +496,21 @@ class TrainingLoop(ABC):
                 "and call backward() once for each."
             )
 
-    def _start_pass(self, weight: float | None, loss: Tensor, *, is_plain: bool) -> Tensor | float:
-        batch, self._batch = self._batch, None
-        terms = [losses.Term()]
-        if weight is None and self._reads_losses and not self.feed.batcher.is_whole:
-            node, accumulator = self._loss_scaling.unscaled_node(loss), self._accumulator
-            if self.syncs and not accumulator.part_passes:
-                terms = losses.read_terms(node, schedule.count(accumulator.part))
-            else:  # under no_sync(), the script has split the batch further, and scales each loss itself
-                terms += losses.read_terms(node)
-            if any(term.is_opaque for term in terms) and has_padded_labels(batch):
-                raise ConfigError(
-                    "This batch has padded labels, but the loss comes from compiled or custom code, so the "
-                    f"team cannot see what it is the mean of. {losses.remedy()}"
-                )
-        return self._accumulator.start_pass(weight, terms, is_plain=is_plain)
+    def _read(self, loss: Tensor | None) -> losses.Reading | None:
+        """Read a loss if its step needs that. It is unknown if it is None, or not the first of its batch."""
+        earlier, accumulator = self._loss_forms, self._accumulator
+        if earlier is None or (earlier and not self._is_split):
+            return None
+        node = None if loss is None or accumulator.part_passes else self._loss_scaling.unscaled_node(loss)
+        samples = schedule.count(self.feed.batcher.padded(accumulator.part))
+        return losses.read_loss(node, samples, earlier, self._is_split)
 
     def _before_pass(self, loss: Tensor) -> Tensor:
         """Return the loss that a backward pass through the model starts from."""
         if self._in_team_backward:
             return loss
         self._check_backward_allowed()
-        return _multiplied(loss, self._start_pass(None, loss, is_plain=True))
+        return _multiplied(loss, self._accumulator.start_pass(None, self._read(loss), is_plain=True))
 
     def _before_other_pass(self) -> None:
         self._accumulator.prepare_unscaled_pass()
@@ -514,8 +528,7 @@ class TrainingLoop(ABC):
     def _on_gradient(self, name: str) -> None:
         if not self._accumulator.in_pass:
             self._check_backward_allowed()
-            self._batch = None
-            self._accumulator.notice_pass()
+            self._accumulator.notice_pass(self._read(None))
 
     @property
     def _is_final_pass(self) -> bool:

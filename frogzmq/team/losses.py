@@ -1,338 +1,152 @@
-"""Reads from a loss's autograd nodes how to recombine it when its batch is split.
+"""Finds the weight of a loss in a split batch, and its form, which shows later whether that was right.
 
-A mean is the sum of its terms over a denominator, so the members' means must be weighted by their
-denominators. Those of ``nll_loss`` depend on the labels, and stay on the device until the pass has ended.
+A mean is a sum over a denominator, so the parts' means must be weighted by their denominators. Those that
+depend on the labels stay on their device until the backward pass has ended.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Set
-from dataclasses import dataclass, replace
-from enum import IntEnum
+import zlib
+from collections.abc import Sequence
+from functools import cache, reduce
+from operator import or_
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.function import BackwardCFunction
+from torch.nn.functional import cross_entropy
 
-from frogzmq.base.advice import option
-from frogzmq.errors import ConfigError
-from frogzmq.fabric.wire.team import Weighting
-
-_MEAN, _SUM = 1, 2  # the values of torch's ``Reduction``
-_SCALING = {"MulBackward0", "MulBackward1", "DivBackward0", "DivBackward1"}
-_SELECTIONS = {"IndexBackward0", "MaskedSelectBackward0"}
-_SELECTION_DEPTH = 16  # the nodes that are searched between a mean and the selection of its values
-_LAYERS = ("Addmm", "Convolution", "Embedding", "NativeLayerNorm")
-_LINEAR = {"RsubBackward1"} | {
-    f"{name}Backward0" for name in ("Add", "Sub", "Neg", "ToCopy", "Clone", "View", "Squeeze", "Sum", "Mean")
-}
-_SCALED_SUM = (
-    "The loss has a sum with a factor or with other terms, so the team cannot recombine it from parts of a "
-    "batch. Make it a mean by dividing by len(x), which also scales the gradient. If it is a mean already, "
-    "pass its denominator, as in backward(loss, weight=len(x)), or weight=mask.sum() if it has a mask."
-)
+from frogzmq.fabric.wire.team import LossForm, Weighting
+from frogzmq.team.loss_terms import Term, UnknownLoss, read_terms
+from frogzmq.team.protocol.splitting import interpretations
 
 
-class Scale(IntEnum):
-    """What lies between a sum and the loss. The highest of those on the way applies."""
-
-    NONE = 0
-    CONSTANT = 1
-    AVERAGE = 2  # a division by a multiple of the samples, as in ``sum / len(x)``, or something unknown
+def _widened(value: Tensor) -> Tensor:
+    return value.to(torch.promote_types(value.dtype, torch.float32))
 
 
-@dataclass(frozen=True, eq=False)
-class Term:
-    """A part of a loss. With the defaults, it is assumed to be a mean over the samples.
+def _on_host(values: Sequence[Tensor | float]) -> list[float]:
+    """Return these scalars as numbers, with at most one copy from their device."""
+    tensors = [_widened(value) for value in values if isinstance(value, Tensor)]
+    read = iter(torch.stack([each.to(tensors[0].device) for each in tensors]).tolist() if tensors else ())
+    return [next(read) if isinstance(value, Tensor) else value for value in values]
+
+
+def _counts(term: Term) -> list[Tensor | float]:
+    """Return the numbers of values that a term's masks keep. A mask may be broadcast."""
+    counts = list(term.counts)
+    for mask in term.masks:
+        count = _widened(mask).sum()
+        counts += [count, count * (term.size / max(mask.numel(), 1))]
+    return counts
+
+
+class Reading:
+    """What the nodes of a loss say about it. It is weighted by its samples unless its batch ``is_split``.
 
     Attributes:
-        size: The number of values that it is the mean of, including masked ones. None if unknown.
-        denominator: What their sum is divided by, if that need not be ``size``.
-        sum_scale: Its scale if it is a sum over the samples, and otherwise ``AVERAGE``.
-        sum_weights: The factors of a sum's values. It counts as a mean, so they must add up to 1.
-        may_be_penalty: Whether it is a sum that need not depend on the samples.
-        is_opaque: Whether compiled or custom code hides its nodes.
-        is_ragged: Whether it covers selected rows of activations, and not equally many for each sample.
+        weighting: How it is weighted. Where one size cannot tell, the ``earlier`` forms decide, or a guess.
+        weight: Its denominator, if that is its weight. It is at most ``size``, so that float16 gradients do
+            not overflow.
     """
 
-    size: int | None = None
-    denominator: Tensor | None = None
-    class_weights: Tensor | None = None
-    sum_scale: Scale = Scale.AVERAGE
-    sum_weights: Tensor | None = None
-    may_be_penalty: bool = False
-    is_opaque: bool = False
-    is_ragged: bool = False
-
-    @property
-    def is_sum(self) -> bool:
-        return self.sum_scale < Scale.AVERAGE
-
-    def weight(self) -> Tensor | float:
-        """Return the term's weight, which is at most ``size``, so that float16 gradients do not overflow."""
-        if self.denominator is None:
-            return self.size or 0
-        weight = self.denominator.to(torch.promote_types(self.denominator.dtype, torch.float32))
-        return weight if self.class_weights is None else weight / self.class_weights.max()
-
-
-def _kind(node: Any) -> str:
-    return type(node).__name__
-
-
-def _inputs(node: Any, *, with_leaves: bool = True) -> list[tuple[Any, torch.Size]]:
-    """Return the nodes that computed a node's inputs, and the shapes of those. A nested tensor has none."""
-    edges = [
-        (child, child._input_metadata[index])
-        for child, index in node.next_functions
-        if child is not None and (with_leaves or _kind(child) != "AccumulateGrad")
-    ]
-    return [(child, torch.Size(() if info.is_nested_tensor else info.shape)) for child, info in edges]
-
-
-def _is_python_number(operand: Any) -> bool:
-    """Autograd may save a number as a 64-bit tensor that, unlike others, does not promote a smaller dtype."""
-    if not isinstance(operand, Tensor):
-        return operand is not None
-    smaller = torch.zeros((), dtype=torch.half if operand.is_floating_point() else torch.int8, device="cpu")
-    return operand.itemsize == 8 and torch.result_type(operand, smaller) == smaller.dtype
-
-
-def _scale_of(node: Any, samples: int) -> Scale:
-    """Return how a node that multiplies or divides by a constant scales its input."""
-    operand = node._saved_other
-    if not (_is_python_number(operand) and 0 < abs(operand) < math.inf):
-        return Scale.AVERAGE
-    multiple = abs(float(operand) if _kind(node).startswith("Div") else 1 / float(operand)) / samples
-    return Scale.AVERAGE if math.isclose(multiple, round(multiple)) else Scale.CONSTANT
-
-
-def _ancestors(root: Any) -> Iterator[Any]:
-    """Yield a node and all those that it depends on, nearest first."""
-    seen = set()
-    waiting = [root]
-    for node in waiting:  # which grows
-        if node is not None and node not in seen:
-            seen.add(node)
-            waiting += [child for child, _ in node.next_functions]
-            yield node
-
-
-def _is_activation(node: Any) -> bool:
-    """Return whether a node's values have passed through a layer, unlike those of a penalty on weights."""
-    return any(
-        _kind(ancestor).startswith(_LAYERS) or isinstance(ancestor, BackwardCFunction)
-        for ancestor in _ancestors(node)
-    )
-
-
-def _summed_values(node: Any, samples: int) -> int | None:
-    """Return how many values a node adds up. None if it is no sum, or may add up means over the samples."""
-    if getattr(node, "_saved_reduction", None) == _SUM:
-        return int(node._saved_target.numel())
-    if _kind(node) != "SumBackward0":
-        return None
-    ((values, shape),) = _inputs(node)
-    for _ in range(3):
-        dimensions = values._saved_dim if _kind(values) == "MeanBackward1" else None
-        if dimensions and 0 not in dimensions and shape[:1] == (samples,):
-            break  # each sample has its own means
-        if _kind(values).startswith(("Mean", "Stack")):
-            return None
-        values = next((child for child, _ in _inputs(values)), values)
-    return shape.numel() if shape else None
-
-
-def _numerator_size(root: Any, samples: int) -> int | None:
-    """Return the size of a sum, or that of the largest in ``a.sum() - 2 * b.sum()``. Otherwise None."""
-    largest = 0
-    waiting = [root]
-    for node in waiting:  # which grows
-        inputs = _inputs(node)
-        is_scaled = _kind(node).startswith("MulBackward") and _is_python_number(node._saved_other)
-        if (is_scaled or _kind(node) in _LINEAR) and not any(shape for _, shape in inputs):
-            waiting += [child for child, _ in inputs]
-        elif (size := _summed_values(node, samples)) is None:
-            return None
-        else:
-            largest = max(largest, size)
-    return largest
-
-
-def _masked_mean(division: Any, samples: int) -> Term | None:
-    """Recognize ``(losses * mask).sum() / mask.sum()``, which label smoothing computes too."""
-    total, divisor = (child for child, _ in division.next_functions)
-    if (
-        divisor is None
-        and not _is_python_number(division._saved_other)
-        and (size := _numerator_size(total, samples)) is not None
-    ):
-        dtype = torch.promote_types(division._input_metadata[0].dtype, torch.float32)
-        return Term(size, _zero_if_empty(division, division._saved_other.reshape(()).to(dtype)))
-    return None
-
-
-def _handwritten_sum(node: Any, scale: Scale, samples: int) -> Term:
-    ((values, shape),) = _inputs(node)
-    sources = [_kind(child) for child, _ in _inputs(values)]
-    weights = None
-    # The target probabilities of a cross entropy are no weights.
-    if _kind(values) in _SCALING and len(sources) == 1 and sources != ["LogSoftmaxBackward0"]:
-        factor = values._saved_self if values._saved_other is None else values._saved_other
-        if _is_python_number(factor):
-            scale = max(scale, _scale_of(values, samples))
-        elif scale == Scale.NONE and (factor.is_floating_point() or _kind(values).startswith("Div")):
-            scale = Scale.AVERAGE
-            weights = factor.detach().expand(shape) if _kind(values).startswith("Mul") else None
-    is_over_samples = samples > 1 and shape[0] == samples and _is_activation(values)
-    return Term(sum_scale=scale, sum_weights=weights, may_be_penalty=not is_over_samples)
-
-
-def _zero_if_empty(node: Any, denominator: Tensor) -> Tensor:
-    """Make a mean over nothing give zeros as its gradient, instead of NaN. Return ``denominator``."""
-    node.register_hook(lambda inputs, _: (inputs[0].where(denominator != 0, 0), *inputs[1:]))
-    return denominator
-
-
-def _selection(mean: Any) -> Any:
-    """Return the node of ``output[mask]`` in a mean such as ``(output[mask] - y[mask]).abs().mean()``."""
-    node, shape = _inputs(mean)[0]
-    for _ in range(_SELECTION_DEPTH):
-        if node is None or _kind(node) in _SELECTIONS:
-            return node
-        inputs = _inputs(node, with_leaves=False)
-        node = next((child for child, other in inputs if other[:1] == shape[:1]), None)
-    return None
-
-
-def _mean(node: Any, size: int, samples: int) -> Term:
-    rows = math.prod(_inputs(node)[0][1][:1])
-    return Term(size, is_ragged=rows % samples > 0 and _is_activation(_selection(node)))
-
-
-def _whole_divisor(node: Any) -> int:
-    """Return the whole number by which a node divides, which may be ``len(x)``. Otherwise 1."""
-    if not (_kind(node).startswith("Div") and _is_python_number(node._saved_other)):
-        return 1
-    divisor = float(node._saved_other)
-    return int(divisor) if divisor > 1 and divisor.is_integer() else 1
-
-
-def _divided(mean: Term, divisor: int) -> Term:
-    """Include a later divisor in the denominator. In ``sum / std / len(x)``, only that one varies."""
-    assert mean.size is not None
-    assert mean.denominator is not None
-    return replace(mean, size=mean.size * divisor, denominator=mean.denominator * divisor)
-
-
-def _own_term(node: Any, scale: Scale, samples: int) -> Term | None:
-    """Return the term that ``node`` computes, or None if its inputs decide."""
-    reduction = getattr(node, "_saved_reduction", None)
-    if reduction == _MEAN and _kind(node).startswith("NllLoss"):
-        denominator, class_weights = node._saved_total_weight, node._saved_weight
-        if class_weights is not None:
-            _zero_if_empty(node, denominator)
-        term = _mean(node, node._saved_target.numel(), samples)
-        return replace(term, denominator=denominator, class_weights=class_weights)
-    if reduction == _MEAN:
-        return _mean(node, node._saved_self.numel(), samples)
-    if reduction == _SUM:
-        return Term(sum_scale=scale)
-    if _summed_values(node, samples) is not None:
-        return _handwritten_sum(node, scale, samples)
-    if _kind(node) == "MeanBackward0" and _selection(node) is not None:
-        return _mean(node, _inputs(node)[0][1].numel(), samples)
-    if _kind(node) == "DivBackward0":
-        return _masked_mean(node, samples)
-    return Term(is_opaque=True) if isinstance(node, BackwardCFunction) else None
-
-
-def read_terms(root: Any, samples: int = 1) -> list[Term]:
-    """Return the terms of the loss that the autograd node ``root`` computes from so many samples."""
-    terms: list[Term] = []
-    seen = set()
-    divisor = 1
-    waiting = [(root, Scale.NONE)] if root is not None else []
-    while waiting:
-        node, scale = waiting.pop()
-        if node in seen:
-            continue
-        seen.add(node)
-        if term := _own_term(node, scale, samples):
-            is_alone = not (terms or waiting)
-            terms.append(_divided(term, divisor) if is_alone and _kind(node) == "DivBackward0" else term)
-            continue
-        # Any other node adds a plain term, so its leaves, of which there can be thousands, change nothing.
-        inputs = _inputs(node, with_leaves=_kind(node) in _SCALING or _kind(node) in _LINEAR)
-        are_numbers = all(shape.numel() == 1 for _, shape in inputs)
-        if are_numbers and _kind(node) in _SCALING and len(inputs) == 1:
-            scale = max(scale, _scale_of(node, samples))
-            divisor *= _whole_divisor(node)
-        elif not (are_numbers and _kind(node) in _LINEAR):
-            terms.append(Term())
-            scale = Scale.AVERAGE
-        waiting += [(child, scale) for child, shape in inputs if len(shape) <= 1]
-    return terms or [Term()]
-
-
-def leading_term(terms: list[Term]) -> Term:
-    """Return the term by which to weight a loss. ``check_terms`` tells later whether that was right."""
-    if len(terms) == 1 or all(term.denominator is not None for term in terms):
-        return max(terms, key=lambda term: term.class_weights is not None)
-    return Term()
-
-
-def remedy(weight: str = "(labels != -100).sum()") -> str:
-    return (
-        f"Pass {option('whole_batches=True')}, and give each step a micro-batch for every member. If the "
-        "whole loss is a mean with one denominator, you can pass that instead, as in backward(loss, "
-        f"weight={weight}), or as Lightning's loss_weight."
-    )
-
-
-def check_terms(terms: list[Term], samples: int) -> None:
-    """Raise ``ConfigError`` if no single weight fits all terms. This waits for their device."""
-    if len(terms) == 1 and terms[0].sum_scale != Scale.CONSTANT:
-        weights = terms[0].sum_weights
-        if weights is not None and not math.isclose(weights.sum(dtype=torch.float32), 1, rel_tol=1e-2):
-            raise ConfigError(_SCALED_SUM)
-        return
-    if all(term.is_sum for term in terms) or any(term.is_sum and not term.may_be_penalty for term in terms):
-        raise ConfigError(_SCALED_SUM)
-    denominators = [None if term.denominator is None else float(term.denominator) for term in terms]
-    has_class_weights = any(term.class_weights is not None for term in terms)
-    first = denominators[0]
-    # With class weights, a part that has a denominator of 0 can still add to the smoothing term.
-    if first is not None and (first or not has_class_weights):
-        is_rounded = any(term.denominator is not None and term.denominator.itemsize == 2 for term in terms)
-        tolerance = 1e-2 if is_rounded else 1e-5
-        if all(other is not None and math.isclose(other, first, rel_tol=tolerance) for other in denominators):
+    def __init__(self, terms: list[Term], samples: int, earlier: Sequence[LossForm], is_split: bool) -> None:
+        self._terms = terms
+        self._samples = samples
+        self._may_be_mean = bool(terms) and all(term.may_be_mean for term in terms)
+        self.may_be_sum = bool(terms) and all(term.may_be_sum for term in terms)
+        self.weighting = Weighting.SAMPLES
+        self.weight: Tensor | float = 0.0
+        self.size = 0
+        if not (is_split and terms):
             return
-    for term, denominator in zip(terms, denominators, strict=True):
-        if term.class_weights is not None or term.is_ragged or denominator not in (None, term.size, samples):
-            cause, advice = "padding or a mask", remedy()
-            if term.class_weights is not None:
-                cause, advice = "class weights", remedy("class_weights[labels].sum()")
-            raise ConfigError(
-                f"The loss combines a mean that has {cause} with other terms, so the team cannot recombine "
-                f"it from parts of a batch. {advice}"
-            )
+        first = terms[0]
+        if self.may_be_sum and self._is_sum(interpretations(earlier)):
+            self.weighting = Weighting.SUM
+        elif first.denominator is not None and not first.has_fixed_size:
+            self.weighting, self.weight, self.size = Weighting.DENOMINATOR, first.denominator, first.size
+        if isinstance(self.weight, Tensor):
+            weight = _widened(self.weight)
+            self.weight = weight if first.class_weights is None else weight / first.class_weights.max()
+
+    def _is_sum(self, measured: set[bool]) -> bool:
+        if not self._may_be_mean:
+            return True
+        if len(measured) == 1:
+            return True in measured
+        return all(round(abs(math.prod(term.factors)) * self._samples, 6) > 1 for term in self._terms)
+
+    def settle(self) -> tuple[float, LossForm | None]:
+        """Return the weight, and the form unless the loss adds no finite gradient. This reads the device."""
+        terms, samples = self._terms, self._samples
+        denominators = [samples if term.denominator is None else term.denominator for term in terms]
+        divided = [index for index, term in enumerate(terms) if term.is_divided]
+        candidates = [count for term in terms for count in _counts(term)] if divided else []
+        weight, *numbers = _on_host([self.weight, *denominators, *candidates])
+        values, counts = numbers[: len(terms)], numbers[len(terms) :]
+        dtypes = [
+            each.dtype for each in denominators if isinstance(each, Tensor) and each.is_floating_point()
+        ]
+        tolerance = min(16 * max((torch.finfo(dtype).eps for dtype in dtypes), default=0), 0.01)
+        are_counts = all(
+            any(math.isclose(values[index], count, rel_tol=tolerance) for count in counts)
+            for index in divided
+        )
+        # With class weights, a part whose denominator is 0 can still add to the smoothing term.
+        is_smoothed = len(terms) > 1 and terms[0].class_weights is not None
+        is_empty = bool(terms) and are_counts and not any(values) and not is_smoothed
+        if is_empty or not all(math.isfinite(factor) for term in terms for factor in term.factors):
+            return weight, None
+        if not (terms and are_counts and all(value > 0 for value in values)):
+            return weight, LossForm(samples, self.weighting)
+        # All terms need the same weight, so their denominators must be proportional.
+        ratios = [f"{value / values[0]:.{2 if tolerance == 0.01 else 5}g}" for value in values]
+        as_mean = self._digest(samples, ratios) if self._may_be_mean else 0
+        as_sum = self._digest(1, []) if self.may_be_sum else 0
+        squares = reduce(or_, (term.squares for term in terms))
+        return weight, LossForm(samples, self.weighting, as_mean, as_sum, squares)
+
+    def _digest(self, divisor: int, ratios: list[str]) -> int:
+        """Hash what must not depend on the batch's size, if the sums are meant to be over ``divisor``."""
+        parts: list[object] = [ratios]
+        for term in self._terms:
+            factor = math.prod(term.factors) * (divisor if term.denominator is None else 1)
+            values_per_sample = term.size / self._samples if term.has_fixed_size else None
+            parts += [f"{factor:.10g}", values_per_sample, term.classes, term.inner_factors]
+        return zlib.crc32(repr(parts).encode()) + 1
 
 
-def weighting_problem(weightings: Set[Weighting]) -> str:
-    """Return why the parts of a step that were weighted in these ways cannot be combined, or ""."""
-    even = Weighting.EVEN
-    if len(weightings) <= 1 or weightings in ({even, Weighting.ASSUMED}, {even, Weighting.UNEVEN}):
-        return ""
-    if Weighting.EXPLICIT in weightings:
-        return "Pass weight= to team.backward() on all members, or on none."
-    return (
-        f"The parts of a batch have different kinds of losses, so the team cannot recombine them. {remedy()}"
-    )
+def read_loss(node: Any, samples: int, earlier: Sequence[LossForm], is_split: bool) -> Reading:
+    try:
+        terms = read_terms(node, samples) if are_nodes_readable() else []
+    except UnknownLoss:
+        terms = []
+    return Reading(terms, samples, earlier, is_split)
 
 
-def leaves(loss: Tensor) -> Iterator[Tensor]:
-    """Yield the tensors that get a gradient from ``loss``, roughly from the last layer to the first."""
-    return (node.variable for node in _ancestors(loss.grad_fn) if _kind(node) == "AccumulateGrad")
+@cache
+@torch.inference_mode(False)
+def are_nodes_readable() -> bool:
+    """Return whether the installed torch describes some known losses as expected. Those names are private."""
+
+    def read(samples: int) -> list[tuple[float, Any]]:
+        values = torch.ones(samples, 5, dtype=torch.float32, device="cpu", requires_grad=True) + 1
+        labels = torch.arange(samples, device="cpu")
+        mask = labels[:, None] > 0
+        losses = [
+            cross_entropy(values, labels, ignore_index=0, label_smoothing=0.5),
+            (values * mask).sum() / mask.sum(),
+            values[labels > 0, :].sum(1).mean(),
+            values.mean() - values.sum() / samples,
+            values.sum() / 0.5,
+        ]
+        return [Reading(read_terms(loss.grad_fn, samples), samples, [], True).settle() for loss in losses]
+
+    try:
+        found = [
+            (weight, interpretations([a, b])) for (_, a), (weight, b) in zip(read(2), read(3), strict=True)
+        ]
+    except Exception:  # any part of a node may have changed
+        return False
+    return found == [(2, {False}), (2, {False}), (2, {False}), (0, {False}), (0, {True})]

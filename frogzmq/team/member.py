@@ -357,6 +357,10 @@ class TeamMember:
             self._logged_once.add(text)
             self.log(text)
 
+    def report_idle(self, advice: str) -> None:
+        """Leave advice about a member without work for the launcher's summary."""
+        self._training.advice = advice
+
     def report_other_stream(self) -> None:
         """Report that this member's stream differs from that of the run's earlier steps."""
         if self._choice is not None and self.position.step == self._start.position.step:

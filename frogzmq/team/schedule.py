@@ -249,12 +249,20 @@ def assign(
     assigned: list[Spans] = [[] for _ in ranks]
     held = held or list(assigned)
     for rank in sorted(ranks, key=lambda rank: -count(held[rank])):
-        spans = held[rank] or first(pool, sizes[rank])
+        spans = held[rank] or first(pool, min(sizes[rank], max(remaining, min_share)))
         if count(spans) <= remaining and not without(spans, pool):
             assigned[rank] = spans
             pool = without(pool, spans)
             remaining -= count(spans)
     return assigned
+
+
+def made_unequal(assigned: list[Spans], min_share: int) -> list[Spans]:
+    """Move a sample from the second share to the first, or all of them if too few would remain."""
+    one, other, *_ = (rank for rank, spans in enumerate(assigned) if spans)
+    moved = first(assigned[other], 1) if count(assigned[other]) > min_share else assigned[other]
+    changed = {one: union(assigned[one] + moved), other: without(assigned[other], moved)}
+    return [changed.get(rank, spans) for rank, spans in enumerate(assigned)]
 
 
 def advance(position: Position, view: str, assigned: Sequence[Spans], epoch_size: int) -> Position:
@@ -272,6 +280,17 @@ def advance(position: Position, view: str, assigned: Sequence[Spans], epoch_size
         "sealed": False,
         "views": views[-TEAM_VIEWS:],
         "members": len(assigned),
+    }
+    return position.model_copy(update=changes)
+
+
+def undone(position: Position, view: str) -> Position:
+    """Return the position after a step in ``view`` that does not count."""
+    changes = {
+        "undone_steps": position.undone_steps + 1,
+        "lineage": name_of(position.lineage, view, "undone"),
+        "origin": position.origin or position.lineage,
+        "sealed": False,
     }
     return position.model_copy(update=changes)
 

@@ -267,8 +267,8 @@ class Team:
         A local batch can have any size up to `global_batch_size`. A member that is catching up, or has no
         samples in a small step, gets a placeholder batch, usually of one or two samples, that does not count.
 
-        Splitting a batch gives a single process's gradient for a mean over samples and for any one of torch's
-        losses. For in-batch negatives or BatchNorm, pass `whole_batches=True`.
+        A batch is split only if the team knows how its loss recombines. Otherwise, batches stay whole, and a
+        step that was split is undone and repeated. BatchNorm sees only a share unless batches are whole.
 
         Args:
             dataset: A map-style dataset or an `IterableDataset`, identical on all members. Every member reads
@@ -421,12 +421,11 @@ class Team:
         Args:
             loss: The mean loss of this member's batch or micro-batch.
             weight: The number of terms that `loss` is the mean of, such as the tokens that are not padding.
-                Defaults to the denominator of torch's loss function, or else to the number of samples. Pass
-                it on all members or on none.
+                Without it, batches stay whole unless the team knows the loss. Pass it on all members or on
+                none.
 
         Raises:
-            ConfigError: If an argument is invalid, if the current step has already had its backward pass, or
-                if the loss cannot be recombined from parts of a batch.
+            ConfigError: If an argument is invalid, or if the current step has already had its backward pass.
 
         Example:
             ```python
@@ -577,7 +576,7 @@ class Team:
         """Accumulate gradients locally, without exchanging them, as in `DistributedDataParallel.no_sync`.
 
         Prefer the `micro_batch_size` argument of `batches`. To split a batch yourself, run every backward
-        pass but the last in this context, and weight each loss by its fraction of the batch.
+        pass but the last in this context, and pass each a `weight`. Otherwise, batches stay whole.
 
         Raises:
             ConfigError: If `batches` has not been called.
@@ -588,7 +587,7 @@ class Team:
                 for start in range(0, len(x), 64):
                     xs, ys = x[start : start + 64], y[start : start + 64]
                     with team.no_sync() if start + 64 < len(x) else contextlib.nullcontext():
-                        (loss_fn(model(xs), ys) * len(xs) / len(x)).backward()
+                        team.backward(loss_fn(model(xs), ys), weight=len(xs))
                 optimizer.step()
                 optimizer.zero_grad()
             ```

@@ -178,5 +178,6 @@ def test_a_plain_pass_can_follow_a_scaled_one(scripted, second_pass):
 
 def test_a_pass_that_the_team_notices_too_late_is_refused(scripted):
     original = getattr(unwatched_backward, "__wrapped__", unwatched_backward)
-    for member in scripted.run(*[partial(train_in_two_passes, original)] * 2, speeds=SPEEDS):
-        assert "Call team.backward(loss) for all of them" in member.error
+    members = scripted.run(*[partial(train_in_two_passes, original)] * 2, speeds=SPEEDS)
+    assert any("Call team.backward(loss) for all of them" in (member.error or "") for member in members[::-1])
+    assert all(member.error or error_of(member, "samples") < 1e-4 for member in members)

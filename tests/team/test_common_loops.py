@@ -84,7 +84,7 @@ TABLE: dict[type[Recipe], Equal | Refused] = {
     losses.ManualAccumulation: EQUAL,
     losses.BrokenGpu: Equal(broken_machine="b"),
     losses.ClassWeightsWithPlainBackward: EQUAL,
-    losses.ClassWeightsPlusPenalty: Refused("weight="),
+    losses.ClassWeightsPlusPenalty: EQUAL,
     losses.ClassWeightsPlusPenaltyWithWeight: EQUAL,
     losses.ClassWeightsPlusPenaltyInWholeBatches: EQUAL,
     losses.PaddedLabelSmoothing: EQUAL,

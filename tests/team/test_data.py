@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections import UserDict, namedtuple
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,7 +27,6 @@ from frogzmq.fabric.wire.team import UNBOUNDED_END, Position
 from frogzmq.team.data import sandbox
 from frogzmq.team.data.base import BatchRequest
 from frogzmq.team.data.fingerprints import fingerprint
-from frogzmq.team.data.inspection import has_padded_labels
 from frogzmq.team.data.screening import ScreenedLoader
 from frogzmq.team.data.seeding import derive_seed, isolated_generators, seed_generators
 from frogzmq.team.data.sources import make_source
@@ -510,29 +508,3 @@ def test_a_rarely_augmented_dataset_is_not_probed(source_for, uniform):
     seed_generators(1)
     assert source.probe().stable == {}
     assert draw() == expected
-
-
-# Padding
-
-PADDED = torch.tensor([[1, -100]])
-
-
-@pytest.mark.parametrize(
-    ("batch", "expected"),
-    [
-        ({"labels": PADDED}, True),
-        (UserDict(labels=[[1, -100], [2]]), True),
-        (SimpleNamespace(labels=PADDED.numpy()), True),
-        (namedtuple("Batch", "labels")(PADDED[0]), True),
-        (["text", PADDED], True),
-        (["text", torch.tensor([[7, -1]])], True),
-        ({"labels": torch.tensor([1, -1])}, False),
-        (["text", torch.tensor([[-7, -1]])], False),
-        ({"labels": PADDED.abs(), "offsets": PADDED}, False),
-        ((PADDED[0], PADDED.float(), PADDED.to(torch.uint8)), False),
-        ({"labels": PADDED.to("meta")}, False),
-        (None, False),
-    ],
-)
-def test_padded_labels_are_detected(batch, expected):
-    assert has_padded_labels(batch) is expected

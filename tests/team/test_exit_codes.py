@@ -41,6 +41,20 @@ def test_the_scripts_exit_code_decides_whether_the_run_has_finished(scripted, tr
     assert list_runs(tmp_path)[0].record.is_finished == (code == 0)
 
 
+def train_with_an_unknown_loss():
+    trainer = Trainer()
+    for batch in trainer.team.batches(ROWS, BATCH):
+        trainer.team.backward(trainer.loss(batch).sqrt())
+        trainer.update()
+
+
+def test_the_last_line_repeats_why_a_member_was_idle(scripted, trainings, capfd):
+    scripted.run(train_with_an_unknown_loss, train_with_an_unknown_loss)
+    capfd.readouterr()
+    assert trainings.conclude(0, for_worker=False) == 0
+    assert "weight=len(x)" in capfd.readouterr().err
+
+
 def test_a_stop_ends_the_script_and_gives_130(scripted, trainings, tmp_path, capfd):
     [member] = scripted.start(partial(train_two_folds, tmp_path))
     scripted.run_to(1)

@@ -76,7 +76,7 @@ noise = torch.randn({NUMEL}, generator=torch.Generator().manual_seed(0))
 for batch in team.batches(torch.ones(4 * {STEPS}), 4):
     while team.step == 0 and os.environ["RANK"] == "0" and not has_found_sites():
         pass
-    team.backward(batch.mean() * model[0] @ noise)
+    team.backward(batch.mean() * model[0] @ noise, weight=len(batch))
     optimizer.step()
     optimizer.zero_grad()
 assert (model[0] + {STEPS} * noise).abs().max() < 0.1

@@ -97,7 +97,12 @@ class LoggedTeam:
 
     def form_view(self, members, rank=0):
         batcher = SimpleNamespace(
-            allows_idle=self._allows_idle, smallest_share=1, members=members, is_whole=False
+            allows_idle=self._allows_idle,
+            smallest_share=1,
+            members=members,
+            is_whole=False,
+            whole_size=0,
+            batch_size=8,
         )
         batcher.typical_sizes = lambda: [1] * members
         self.steps = SimpleNamespace(

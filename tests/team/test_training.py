@@ -103,7 +103,7 @@ def test_shares_follow_the_speeds(scripted: ScriptedTeam) -> None:
     scripted.finish()
     check_training(a, b, epochs=2)
     # The speeds are unknown in the first step, and a change counts once it has lasted for two steps.
-    assert [steps_of(a)[step]["batch_size"] for step in (0, 1, 7, 8, 9)] == [8, 12, 12, 12, 2]
+    assert [steps_of(a)[step]["batch_size"] for step in (0, 1, 7, 8, 9)] == [9, 12, 12, 12, 2]
 
 
 @pytest.mark.parametrize("step", [3, 13])

@@ -41,7 +41,7 @@ def coupled_loss(learner, batch):
     return errors.square().logsumexp(0)
 
 
-def train(dataset=ROWS, dropout=0.0, norm=False, holds_at=None, team=None, **options):
+def train(dataset=ROWS, dropout=0.0, norm=False, holds_at=None, team=None, weighs=False, **options):
     trainer = Trainer(norm=norm, **team or {})
     trainer.model[2] = nn.Sequential(nn.Tanh(), nn.Dropout(dropout))
     for step in trainer.team.batches(dataset, **{"epochs": 3} | DEFAULTS | options):
@@ -50,7 +50,7 @@ def train(dataset=ROWS, dropout=0.0, norm=False, holds_at=None, team=None, **opt
             if trainer.team.step == holds_at:
                 hold()
             computed.append(batch[2].tolist())
-            trainer.team.backward(coupled_loss(trainer, batch))
+            trainer.team.backward(coupled_loss(trainer, batch), len(batch[2]) if weighs else None)
         trainer.update()
         note(Step(trainer.team.step, trainer.team.epoch, computed, trainer.team.global_indices))
     return trainer.result()
@@ -261,7 +261,7 @@ def test_members_with_other_micro_batches_are_refused(scripted):
 
 
 def test_a_checkpoint_from_the_middle_of_a_batch_resumes(scripted, tmp_path):
-    splitting = partial(train, whole_batches=False, steps=2, team={"checkpoint": tmp_path})
+    splitting = partial(train, whole_batches=False, weighs=True, steps=2, team={"checkpoint": tmp_path})
     a, b = scripted.start(splitting, partial(splitting, team=None))
     scripted.run_to(1)
     b.kill()
@@ -277,7 +277,7 @@ def test_diloco_keeps_batches_whole(scripted):
 
 def test_costs_balance_a_step_and_group_similar_samples(scripted):
     costs = torch.tensor([40, 1, 2, 20, 3, 4, 20, 5, 6, 1, 1, 1] * 4).numpy()
-    script = partial(train, whole_batches=Division(allows_idle=True, costs=costs), epochs=1)
+    script = partial(train, whole_batches=Division(allows_idle=True, costs=costs), weighs=True, epochs=1)
     a, b = scripted.run(script, script)
     assert sorted(a.notes[-1].counted) == list(range(36, 48))
     for member in (a, b):

@@ -37,7 +37,7 @@ SAFETENSORS_DTYPES = {
 }
 _HEADER_ALIGNMENT = 8
 # A plain state dict's index leaves out the fields that are newer than release 0.12.0, so its digest stays.
-_NEWER_FIELDS = {"position": {"epoch_loss", "latest_setup"}}
+_NEWER_FIELDS = {"position": {"epoch_loss", "latest_setup", "undone_steps", "whole_size", "loss_forms"}}
 
 
 # ------------------------------------------------------------------------------ manifests

@@ -79,6 +79,7 @@ class TrainingReport(WireModel):
     step: U63 = 0  #: The team's step at the time of the report.
     leader: HexId | None = None  #: Once the loop has ended, the machine of the member that then led.
     refusal: Refusal | None = None  #: Why the loop has not begun.
+    advice: Text = ""  #: Why a member had no work, and how to change that.
     changed: Names = Field(default=[], exclude=True)  #: Only stored reports have it. It is ignored.
     has_trained: bool = Field(default=False, exclude=True)  #: Likewise.
 

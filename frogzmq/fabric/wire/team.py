@@ -66,6 +66,24 @@ class Setup(WireModel):
     order_seed: U63 = 0  #: Is added to the ``seed`` of the sample order. It is not compared.
 
 
+class Weighting(IntEnum):
+    """How a loss without an explicit weight is combined with those of the other parts of its batch."""
+
+    SAMPLES = 0  #: It is weighted by its samples.
+    DENOMINATOR = 1  #: It is weighted by the denominator of its mean.
+    SUM = 2  #: It is added.
+
+
+class LossForm(NamedTuple):
+    """Describes the loss of one part of a batch. The digests are 0 if it cannot be of that kind."""
+
+    samples: U63
+    weighting: Annotated[Weighting, Field(strict=False)]
+    as_mean: U63 = 0  #: A digest of its shapes and factors, which a mean has at any number of samples.
+    as_sum: U63 = 0  #: The same for a sum.
+    squares: U63 = 0  #: A bit mask of its tensors that have as many columns as rows.
+
+
 class Position(WireModel):
     """The identity and the progress of a training run. ``origin`` and ``setup`` identify the run."""
 
@@ -97,6 +115,12 @@ class Position(WireModel):
     """
     epoch_loss: tuple[U63, float, float] | None = None
     """The epoch of the last step, the weighted sum of that epoch's losses so far, and their total weight."""
+    undone_steps: U63 = (
+        0  #: Number of steps that were undone, because their batches should not have been split.
+    )
+    whole_size: U63 = 0  #: The size of the micro-batches that stay whole because the loss is unknown, or 0.
+    #: The latest forms of a known loss, at different sizes.
+    loss_forms: Annotated[list[LossForm], Field(max_length=2)] = Field(default=[])
 
     @property
     def run_id(self) -> str:
@@ -208,16 +232,6 @@ class StreamingPace(WireModel):
     micro_batch_size: Annotated[int, Field(ge=1, lt=1 << 63)]  #: The most samples that it computes at once.
 
 
-class Weighting(IntEnum):
-    """Where the weight of a backward pass comes from."""
-
-    ASSUMED = 0  #: It is the number of samples, because the loss was not recognized.
-    EVEN = 1  #: It is the denominator of the loss's mean, and equals the number of samples.
-    UNEVEN = 2  #: It is any other denominator.
-    SUM = 3  #: It is the number of samples, and the loss is a sum.
-    EXPLICIT = 4  #: The script has passed it.
-
-
 class Change(NamedTuple):
     """The sum of a tensor's values at the start of a step and after the backward pass."""
 
@@ -243,9 +257,8 @@ class StepReport(MetricsModel):
     uplink: PerSecond = 0.0  #: Its machine's upload bandwidth in bits per second; 0 if unknown.
     may_follow: bool = True  #: Whether the team may make it a follower.
     weight: float = 0.0  #: The weight of the member's gradient, such as its number of samples or tokens.
-    weightings: list[Annotated[Weighting, Field(strict=False)]] = Field(
-        default=[]
-    )  #: Of its backward passes.
+    is_weighted: bool = False  #: Whether the script has passed the weights of its losses.
+    loss_forms: list[LossForm] = Field(default=[])  #: Otherwise, the forms of those that were read.
     changes: dict[str, Change] = Field(default={})  #: Tensors that may change before the backward pass.
     loss: float | None = None  #: Its loss times ``weight``; None if it did not call ``Team.backward``.
     skipped: SampleSpans = Field(default=[])  #: The samples of its share that did not contribute.

@@ -89,6 +89,8 @@ class Trainings:
             if self._launch.choice is RunChoice.NEW:
                 print_status("To continue it, repeat the command without --new.")
             return exit_code or EXIT_INTERRUPTED
+        if report.advice and not for_worker:
+            print_status(report.advice)
         if report.refusal is not None and exit_code and not for_worker:
             print_status(explain_refusal(report.refusal, sys.argv[1:]))
         return exit_code or _finish([entry for entry in entries if entry.report.state is LoopState.ENDED])

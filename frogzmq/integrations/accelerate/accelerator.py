@@ -9,6 +9,7 @@ import threading
 import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from functools import partial, wraps
 from multiprocessing import parent_process
 from pathlib import Path
@@ -209,7 +210,10 @@ class TeamAccelerator(Accelerator):
         checks.reject_steps_across_epochs(self, loader)
         data = take_apart(loader, "TeamAccelerator")
         reason = self._team_options.reason_for_whole(self._parts.model, self.gradient_accumulation_steps)
-        division = self._team_options.division(data, "gradient_accumulation_steps", reason)
+        division = replace(
+            self._team_options.division(data, "gradient_accumulation_steps", reason),
+            weighted_backward="accelerator.backward(loss, weight=len(x))",
+        )
         # A stopped run continues only if a limit is raised. Passing one for the first time must do that.
         unlimited_epochs = sys.maxsize if self._max_steps else sys.maxsize - 1
         unlimited_steps = UNBOUNDED_END + 1 if self._epochs else None
@@ -260,6 +264,8 @@ class TeamAccelerator(Accelerator):
                 finally:
                     if batch.is_placeholder:
                         self.sync_gradients = True
+                        if self.scaler is not None:  # clipping may have unscaled, but no update has followed
+                            self.scaler._per_optimizer_states.clear()
 
     @contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
@@ -277,8 +283,7 @@ class TeamAccelerator(Accelerator):
             loss: The mean loss of the batch. If `sync_gradients` is true, its value is overwritten with the
                 loss of the global batch.
             weight: The number of terms that `loss` is the mean of. By default, whole batches are weighted
-                as in stock Accelerate. Split ones are weighted as in `Team.backward`. If a Transformers
-                model's loss hides its denominator, that is the number of labels that are not -100.
+                as in stock Accelerate. Split ones are weighted as in `Team.backward`.
 
         Raises:
             ConfigError: If this is not called once for a batch of the training loader.
@@ -294,6 +299,8 @@ class TeamAccelerator(Accelerator):
                 "global batch is constant. Set it before the first use of the training loader."
             )
         self._run.steps.backward(loss, loss if self.scaler is None else self.scaler.scale(loss), weight)
+        if (batch := self._run.steps.batch) is not None and batch.is_placeholder:
+            self.sync_gradients = False  # so that the script does not count a step that is undone
         self._poll_trackers()
         if self._early_logs and self._run.steps.own_steps:
             logs, self._early_logs = self._early_logs, []

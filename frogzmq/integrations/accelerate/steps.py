@@ -9,10 +9,10 @@ from typing import Any
 from torch import Tensor
 
 from frogzmq.errors import ConfigError
-from frogzmq.integrations.accelerate.batches import LossWeights
 from frogzmq.integrations.accelerate.parts import Parts
 from frogzmq.integrations.changes import refusing_changes
 from frogzmq.integrations.epochs import advance_scheduler
+from frogzmq.integrations.loss_weights import scale_short_step
 from frogzmq.team.batches import MicroBatches
 
 ACCUMULATION_ADVICE = (
@@ -30,13 +30,13 @@ class Batch:
     """One iteration of the script's loop.
 
     Attributes:
-        step: The micro-batches that it is one of, or None if it only stands in for an epoch that is skipped.
+        step: The micro-batches that it is one of, or None if it only stands in for an epoch that is skipped,
+            or its step is undone.
         ends_step: Whether this is the last micro-batch of a step.
     """
 
     data: Any
     step: MicroBatches | None = None
-    samples: int = 0
     ends_step: bool = False
     had_accumulate: bool = False
     had_backward: bool = False
@@ -63,7 +63,6 @@ class Steps:
         self.team = parts.team
         self.parts = parts
         self.uses_diloco = uses_diloco
-        self._weights = LossWeights(parts.model, accumulation_steps)
         self.has_result = False
         self._step = 0
         self.accumulation_steps = accumulation_steps
@@ -96,8 +95,8 @@ class Steps:
         batches = []
         unshared = {} if self.uses_diloco else self.parts.unshared
         with refusing_changes(unshared, self.own_steps + 1, _UNSHARED_PROBLEM):
-            for index, samples in enumerate(micro_batches.sizes):
-                batches.append(Batch(next(iterator), micro_batches, samples, ends_step=index == count - 1))
+            for index in range(count):
+                batches.append(Batch(next(iterator), micro_batches, ends_step=index == count - 1))
                 yield batches[-1]
                 batches[-1].data = None
         self._check_step(batches)
@@ -136,10 +135,13 @@ class Steps:
         if batch.step is None:
             return
         self._step = self.team.step
-        if weight is None:
-            weight = self._weights.weigh(scaled, batch.step, batch.data, batch.samples)
+        if weight is None and batch.step.is_whole:  # as stock Accelerate weights them
+            scale_short_step(scaled, batch.step, self.accumulation_steps)
+            weight = 1.0
         self.team.backward(scaled, weight)
-        if batch.ends_step:
+        if batch.step.loop.is_undone:
+            batch.step = None
+        elif batch.ends_step:
             loss.detach().fill_(self._end_step(batch.step))
 
     def _end_step(self, step: MicroBatches) -> float:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -310,7 +311,11 @@ def _batches_arguments(trainer: Any, options: TeamOptions) -> dict[str, Any]:
     reason = options.reason_for_whole(
         trainer.lightning_module, trainer.accumulate_grad_batches, has_sync_option
     )
-    division = options.division(data, "accumulate_grad_batches", reason, _ACCUMULATION_FLAG)
+    division = replace(
+        options.division(data, "accumulate_grad_batches", reason, _ACCUMULATION_FLAG),
+        finishes_undone_steps=False,
+        weighted_backward='returning {"loss": loss, "loss_weight": len(x)} from training_step',
+    )
     return data.batches_arguments(trainer.accumulate_grad_batches, division) | {
         "epochs": unlimited_epochs if trainer.max_epochs == -1 else trainer.max_epochs,
         "steps": steps,

@@ -21,7 +21,7 @@ WEIGHT_KEY = "loss_weight"
 
 
 class StepDiscarded(Exception):
-    """The step has no result, because this member's state is about to be replaced."""
+    """The step has no result, because it is undone, or this member's state is about to be replaced."""
 
 
 class _Fetcher:

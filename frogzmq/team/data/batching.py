@@ -40,6 +40,7 @@ class Batcher:
         allows_idle: Whether a member may get no samples even if there are enough for all.
         costs: The cost of each sample by dataset index, and ``mean_cost`` is their mean.
         members: The number of members that divide each step.
+        whole_size: The size of the micro-batches that stay whole because the loss is unknown, or 0.
     """
 
     source: Source
@@ -51,6 +52,7 @@ class Batcher:
     costs: Indices | None = None
     mean_cost: float = 1.0
     members: int = 1
+    whole_size: int = 0
 
     @classmethod
     def create(cls, source: Source, sizes: BatchSizes, division: Division, model: nn.Module) -> Batcher:
@@ -77,19 +79,25 @@ class Batcher:
     def describe(self) -> Batching:
         """Return what the other members must know."""
         digest = 0 if self.costs is None else zlib.crc32(self.costs.astype("<i8").tobytes())
-        return Batching(self.allows_idle, digest)
+        return Batching(self.allows_idle, digest, min(self.micro_batch_size, self.batch_size))
 
-    def for_view(self, view: View) -> Batcher:
+    def for_view(self, view: View, whole_size: int) -> Batcher:
         """Return a batcher with the features that all members of ``view`` agree on."""
         parts = [member.beat.batching for member in view.members]
+        smallest = min(part.micro_batch_size for part in parts)
+        if whole_size and (smallest < whole_size or smallest == self.batch_size):  # or no loop accumulates
+            whole_size = smallest
         return replace(
             self,
             allows_idle=all(part.allows_idle for part in parts),
             costs=self.costs if len({part.costs for part in parts}) == 1 else None,
             members=len(parts),
+            whole_size=whole_size,
         )
 
     def planner(self, view: View) -> Planner:
+        if self.whole_size:  # a placeholder gives the first measurements, and delays nobody
+            return PiecePlanner(view, self, first_measurements=0)
         if self.is_whole or self.allows_idle:
             return PiecePlanner(view, self)
         return SharePlanner(view, self.batch_size, self.min_size)
@@ -117,8 +125,8 @@ class Batcher:
     @property
     def _piece_size(self) -> int:
         pieces = 1 if self.members == 1 else max(MAX_PIECES, MAX_PIECES_PER_MEMBER * self.members)
-        if self.is_whole:
-            return self.micro_batch_size * -(-self.batch_size // (self.micro_batch_size * pieces))
+        if size := self.micro_batch_size if self.is_whole else self.whole_size:
+            return size * -(-self.batch_size // (size * pieces))
         return max(self.min_size, -(-self.batch_size // pieces))
 
     def typical_sizes(self) -> list[int]:
@@ -135,10 +143,10 @@ class Batcher:
 
         With several members, the largest comes last, because only its backward pass overlaps the exchange.
         """
-        size = max_size or self.micro_batch_size
+        size = self.whole_size or max_size or self.micro_batch_size
         if self.is_whole:
             return self._whole_batches(epoch, spans)
-        if self.members == 1:  # a lone member keeps the batches of a single process
+        if self.members == 1 or self.whole_size:  # these are the batches of a single process
             return schedule.split(spans, size)
         if self.costs is None:
             remainder = schedule.first(spans, schedule.count(spans) % size)

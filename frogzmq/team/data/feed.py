@@ -65,6 +65,12 @@ class BatchFeed:
         self.parts.clear()
         self.add_parts(spans)
 
+    def halve(self, index: int) -> None:
+        """Cut a micro-batch of the current step in two, if the model accepts the halves."""
+        size = schedule.count(self.parts[index])
+        if size >= 2 * self.batcher.min_size:
+            self.parts[index : index + 1] = schedule.split(self.parts[index], (size + 1) // 2)
+
     def drop_parts(self, start: int) -> Spans:
         """Remove the micro-batches from the index ``start`` on, and return the samples that remain."""
         del self.parts[start:]

@@ -1,15 +1,13 @@
-"""Inspects data: tests or fingerprints single samples outside of training, and detects padded labels."""
+"""Tests or fingerprints single samples outside of training."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-import numpy as np
-import torch
 from torch.utils.data import get_worker_info
 
 from frogzmq.team.data.base import SampleProbe
@@ -29,7 +27,6 @@ _RANDOM_SAMPLES = 16
 _NUMBERS_PER_FIELD = 8
 _MAX_FIELDS = 4  # of each kind
 _GOLDEN_RATIO = 0.6180339887  # spreads indices without a period, which the labels could share
-IGNORE_INDEX = -100  # the default ignore_index of torch's loss functions
 
 
 class Verdict(Enum):
@@ -158,33 +155,3 @@ class SampleInspector:
         if getattr(self._dataset, "__getitems__", None):
             return self._dataset.__getitems__(list(indices))
         return [self._dataset[index] for index in indices]
-
-
-def has_padded_labels(batch: Any) -> bool:
-    """Return whether a collated batch has labels with -100, or sequences padded with -1. Never raises.
-
-    The labels are the ``labels`` key or attribute. In a tuple or list without that attribute, any integer
-    tensor with at least two dimensions may be the labels.
-    """
-    try:
-        labels = batch.get("labels") if isinstance(batch, Mapping) else getattr(batch, "labels", None)
-        if labels is not None:
-            return _contains_padding(labels)
-        return isinstance(batch, tuple | list) and any(
-            _contains_padding(item)
-            for item in batch
-            if isinstance(item, torch.Tensor) and item.ndim >= 2 and not item.is_floating_point()
-        )
-    except Exception:  # a batch can be any object, and this check only decides whether to refuse
-        return False
-
-
-def _contains_padding(labels: Any) -> bool:
-    if isinstance(labels, torch.Tensor):
-        # In an unsigned type, -100 would wrap around to a valid value.
-        if labels.dtype.is_signed and (labels == IGNORE_INDEX).any():
-            return True
-        return labels.dtype == torch.int64 and labels.ndim > 1 and bool(labels.min() == -1)
-    if isinstance(labels, tuple | list):
-        return any(map(_contains_padding, labels))
-    return bool(np.any(labels == IGNORE_INDEX))

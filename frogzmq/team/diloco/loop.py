@@ -18,7 +18,7 @@ from frogzmq.algorithms.report import Report
 from frogzmq.backend.tensors.conversion import as_bytes, host_copy
 from frogzmq.backend.tensors.packing import with_moved_sources
 from frogzmq.errors import ConfigError
-from frogzmq.fabric.wire.team import MetricTotals
+from frogzmq.fabric.wire.team import LossForm, MetricTotals, Position
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.data.feed import LocalBatch
@@ -28,7 +28,7 @@ from frogzmq.team.diloco.member import DiLoCoMember
 from frogzmq.team.loop import LoopPlan, TrainingLoop, format_indices
 from frogzmq.team.member import TeamMember
 from frogzmq.team.metrics import heartbeat_means, monitor, weigh
-from frogzmq.team.protocol import events
+from frogzmq.team.protocol import events, splitting
 from frogzmq.team.schedule import Spans
 
 
@@ -50,7 +50,7 @@ class DiLoCoLoop(TrainingLoop):
         if plan.batcher.source.batch_ends(0) is not None:
             raise ConfigError("batches(): DiLoCo does not support a batch sampler. Use a fixed batch size.")
         super().__init__(replace(plan, batcher=replace(plan.batcher, min_size=1)))
-        self._reads_losses = plan.has_micro_batches  # otherwise no gradients are combined
+        self._own = Position()  # what this member has learned about the loss
         self._per_epoch = plan.batcher.steps_per_epoch
         self._state = OuterState(self._model, settings)
         if isinstance(previous, DiLoCoLoop) and plan.interrupted is not None and plan.interrupted.step:
@@ -87,6 +87,11 @@ class DiLoCoLoop(TrainingLoop):
     @property
     def metrics(self) -> dict[str, float]:
         return heartbeat_means(self.member.active_members())
+
+    @property
+    def _loss_forms(self) -> list[LossForm] | None:
+        is_split = self.plan.has_micro_batches and not (self.plan.batcher.is_whole or self._own.whole_size)
+        return self._own.loss_forms if is_split else None
 
     def _join(self) -> TeamMember:
         plan = self.plan
@@ -198,6 +203,15 @@ class DiLoCoLoop(TrainingLoop):
         accumulator = self._accumulator
         accumulator.is_complete = True
         accumulator.settle()
+        size = self.plan.batcher.micro_batch_size
+        decision = splitting.decide(list(accumulator.forms), self._own, schedule.count(self.loaded), size)
+        self._own = decision.applied_to(self._own, size)
+        if decision.is_unknown and size < self.plan.batcher.batch_size:
+            self.member.log_once(self.plan.division.explain_accumulation(size))
+        if decision.must_undo and self.plan.state.is_handwritten:  # a framework has counted its batches
+            self._own = schedule.undone(self._own, "")
+            self._discard_gradient()  # the micro-batches begin again
+            return
         if accumulator.weight and accumulator.unit != accumulator.divisor:
             scale_gradients(self._model, accumulator.unit / accumulator.divisor)
             accumulator.unit = accumulator.divisor

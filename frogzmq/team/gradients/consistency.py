@@ -10,7 +10,6 @@ from frogzmq.team.data.base import Source
 from frogzmq.team.gradients.changes import EarlyChanges, differently_changed, sample_dependence
 from frogzmq.team.gradients.drift import Probe, diverged_ranks, most_different
 from frogzmq.team.gradients.view import ViewSteps
-from frogzmq.team.losses import weighting_problem
 from frogzmq.team.member import TeamMember
 from frogzmq.team.protocol.samples import LIKELY_CAUSES, NOT_COMPARED, digests_differ
 
@@ -84,7 +83,8 @@ class ReportChecks:
         counted = [report for report in reports if report.weight and report.finite]
         if name := differently_changed([report.changes for report in counted if not report.skipped]):
             return sample_dependence(name, is_buffer=name in self._changes.buffers)
-        return weighting_problem({weighting for report in counted for weighting in report.weightings})
+        is_mixed = len({report.is_weighted for report in counted}) > 1
+        return "Pass weight= to team.backward() on all members, or on none." if is_mixed else ""
 
     def check_accepts_shares(self, steps: ViewSteps, reports: list[StepReport]) -> None:
         """Refuse a loop that trains on a global batch, but on no part of one."""

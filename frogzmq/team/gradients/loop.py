@@ -21,19 +21,19 @@ from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
-from frogzmq.fabric.wire.team import UNBOUNDED_END, MetricTotals, Position, StepReport, Weighting
+from frogzmq.fabric.wire.team import UNBOUNDED_END, LossForm, MetricTotals, Position, StepReport
 from frogzmq.team import schedule
 from frogzmq.team.accumulation import Accumulator, scale_gradients
 from frogzmq.team.backward_hooks import BackwardHooks
 from frogzmq.team.evaluation import Evaluation
 from frogzmq.team.gradients.consistency import ReportChecks
 from frogzmq.team.gradients.drift import Probe
-from frogzmq.team.gradients.exchange import Encoding, GradientExchange
+from frogzmq.team.gradients.exchange import Encoding, Exchanged, GradientExchange
 from frogzmq.team.gradients.messages import StepLogger
 from frogzmq.team.gradients.optimizers import ALTERNATING_ADVICE, OptimizerWatch
 from frogzmq.team.gradients.replica import ACCUMULATION_ADVICE, Replica
 from frogzmq.team.gradients.selection import SampleSelector
-from frogzmq.team.gradients.timing import StepTimer
+from frogzmq.team.gradients.timing import TIMED_STEPS, StepTimer
 from frogzmq.team.gradients.view import StepResult, ViewSteps, has_gradients
 from frogzmq.team.loop import LoopPlan, TrainingLoop
 from frogzmq.team.member import TeamMember
@@ -70,6 +70,7 @@ class GradientLoop(TrainingLoop):
         )
         self._began = Position()  # the position before the current step
         self._view_steps: ViewSteps | None = None
+        self._announced = plan.batcher  # the latest one whose division of the steps has been logged
         self._exchange: GradientExchange | None = None
         self._held: Spans = []  # the samples that this member is responsible for in the current step
         self._has_placeholder = False
@@ -81,6 +82,7 @@ class GradientLoop(TrainingLoop):
         self._has_updated = False  # whether an optimizer has begun its step in the current iteration
         self._asks_for_epoch_end: bool | None = None  # whether the script does; None before its first step
         self._before_epoch_end: Content | None = None  # see ``_end_skipped_epoch``
+        self._before_undone_step: Content | None = None
         self._timer = StepTimer(plan.context, self._streams, plan.batcher.micro_batch_size)
         self._lone_speed = 0.0  # see ``StepReport``
         self._step_metrics: dict[str, float] = {}
@@ -113,6 +115,10 @@ class GradientLoop(TrainingLoop):
     def _awaits_backward(self) -> bool:
         return self.is_running and self.member.is_computing
 
+    @property
+    def _loss_forms(self) -> list[LossForm] | None:
+        return None if self.plan.batcher.is_whole or self.position.whole_size else self.position.loss_forms
+
     def _is_complete(self, position: Position) -> bool:
         return position.epoch >= self.plan.epochs or position.step >= (self.plan.steps or UNBOUNDED_END)
 
@@ -132,6 +138,7 @@ class GradientLoop(TrainingLoop):
 
     def _leave(self, clean: bool, reason: str) -> None:
         self._placeholder_weights.close()
+        self._restore_state()
         if self.member.is_stable:  # the loop ended in a step that has no result
             self._replica.undo_step()
         self._exchange = None
@@ -139,9 +146,13 @@ class GradientLoop(TrainingLoop):
             self.member.log(
                 f"Samples skipped or left out of their steps, summed over epochs: {self._skipped_samples}."
             )
+        if self.is_finished and self.is_leader:
+            self._logger.log_totals()
         self.member.close(clean, reason)
 
     def stop(self) -> None:
+        if self.is_undone:  # the script gets to this point again
+            return
         if self._is_discarded and not self.member.stop_request:
             self.member.log(
                 f"Ignoring team.stop() in step {self.step}, which the team took without this member. Its "
@@ -211,8 +222,19 @@ class GradientLoop(TrainingLoop):
             for weight, gradient in gradients:
                 weight.grad = gradient
 
+    def _restore_state(self) -> None:
+        """Take back what the script has done with the gradient of a step that is undone."""
+        state, self._before_undone_step = self._before_undone_step, None
+        if state is not None:
+            self._replica.load(state.value, "the state before the step that is undone")
+        if self.is_undone:
+            self.is_undone = False
+            self._model.zero_grad()
+            self._metrics.pending = {}
+
     # ------------------------------------------------------------------------------ before the backward
     def _next_step(self) -> events.RunStep | events.ReplayStep | None:
+        self._restore_state()
         self.loaded = []
         self.counted = {}
         self.skipped = []
@@ -234,9 +256,8 @@ class GradientLoop(TrainingLoop):
             steps = self._view_steps = ViewSteps(
                 view, group, self.plan.batcher, self.member.suffices, self._gradient_size
             )
-            self.feed.batcher = steps.batcher
-            self._logger.log_division(steps)
-        steps.assigned = steps.planner.assign(self.position.epoch, self._selector.pool(self.position))
+        steps.assign(self.position, self._selector.pool(self.position))
+        self.feed.batcher = steps.batcher
         self.shares = dict(zip(steps.names, map(count, steps.assigned), strict=True))
         self._exchange = None
         return steps
@@ -247,7 +268,8 @@ class GradientLoop(TrainingLoop):
 
     @property
     def _idle_members(self) -> list[str]:
-        return [name for name, share in self.shares.items() if not share] if self._allows_idle else []
+        may_be_idle = self._allows_idle or self.feed.batcher.whole_size
+        return [name for name, share in self.shares.items() if not share] if may_be_idle else []
 
     def _exchange_while_idle(self) -> None:
         """Run the exchange without contributing a gradient. The step is then replayed, or started again."""
@@ -369,10 +391,15 @@ class GradientLoop(TrainingLoop):
             samples = (
                 len(self.feed.parts) * batcher.micro_batch_size if batcher.is_whole else count(self.loaded)
             )
-            self._timer.end_work(batcher.cost(self.epoch, self.loaded), samples)
+            # A small placeholder understates the speed, so it gives only the first measurements.
+            is_idle = batcher.whole_size and self._has_placeholder and self._timer.measurements >= TIMED_STEPS
+            self._timer.end_work(0 if is_idle else batcher.cost(self.epoch, self.loaded), samples)
         self._check_passes()
         result = self._obtain_result(skipped=False)
         if self._awaits_backward:  # it has taken over samples
+            return
+        if self.position.undone_steps > self._began.undone_steps:
+            self._prepare_to_undo()
             return
         if result is None:  # the state will be replaced, so this iteration has no effect
             self.loss = self._accumulator.mean_loss()
@@ -386,6 +413,15 @@ class GradientLoop(TrainingLoop):
             self._diverged = False
             self.member.notify(events.StateDiverged())
         self._seed("team", self.position.step)
+
+    def _prepare_to_undo(self) -> None:
+        """Copy the state, and let the script finish its iteration with this member's own gradient."""
+        self.is_undone = True
+        self.loss = self._accumulator.mean_loss()
+        if self.plan.division.finishes_undone_steps:
+            self._before_undone_step = Content.copy_of(self.position, self._replica.read())
+        if not self._accumulator.passes:
+            self._loss_scaling.prepare_result(partial(self._prepare_for_scaler, False), has_loss=False)
 
     def _check_passes(self) -> None:
         """Refuse what this member's forward and backward passes have done, before the step gets a result."""
@@ -422,7 +458,7 @@ class GradientLoop(TrainingLoop):
                 self._step_without_idle = self.step
                 return None
 
-        member = self.member
+        member, undone_steps = self.member, self.position.undone_steps
         content = member.result(events.ResultRequested(self._held, skipped), exchange)
         self._exchange = None
         if member.is_computing:
@@ -433,7 +469,10 @@ class GradientLoop(TrainingLoop):
         arrived_at = time.perf_counter()
         self._core_share.divide(member.computing_teammates())  # idle members run the optimizer too
         result = cast(StepResult, content.value)
-        self._replica.apply(result["gradients"], result["scale"], result["buffers"])
+        if content.position.undone_steps > undone_steps:
+            self._replica.undo_step()
+        else:
+            self._replica.apply(result["gradients"], result["scale"], result["buffers"])
         self.counted = result["counted"]
         self.skipped = result["skipped"]
         self.loss = result["loss"]
@@ -500,19 +539,19 @@ class GradientLoop(TrainingLoop):
         epoch_size = self._selector.epoch_size(position)
         after = schedule.advance(position, steps.view.id, steps.assigned, epoch_size)
         check = int(after.lineage[:10], 16) + after.epoch + self.source.order_digest(position.epoch)
-        ends = [position.pool[-1][0], *(end for spans in steps.assigned for _, end in spans)]
         contributed = self._contributed(skipped)
         exchange = self._start_exchange(skipped)  # first, because it updates what the probe covers
         has_probe = after.step % PROBE_INTERVAL_STEPS == 0 or self._is_complete(after)
         probe = self._replica.probe() if has_probe else Probe([], [])
         fields = {
             "check": check,
-            "stream_digest": self.source.stream_digest(max(ends)),
+            "stream_digest": self.source.stream_digest(steps.end(position)),
             "speed": self._timer.speed,
             "pace": self._timer.pace,
             "lone_speed": self._lone_speed,
             "weight": float(self._accumulator.weight) if contributed else 0.0,
-            "weightings": sorted(self._accumulator.weightings) if contributed else [],
+            "is_weighted": self._accumulator.is_weighted,
+            "loss_forms": sorted(self._accumulator.forms) if contributed else [],
             "changes": self._replica.changes.report if contributed else {},
             "loss": self._accumulator.loss_sum() if contributed else None,
             "skipped": schedule.without(steps.assigned[steps.view.rank], contributed),
@@ -537,14 +576,29 @@ class GradientLoop(TrainingLoop):
             self._loss_scaling.back_off()
         self._timer.end_exchange()
         self.member.exchange_s = self._timer.waited_s
+        return self._conclude(steps, exchanged, after, probe)
+
+    def _conclude(self, steps: ViewSteps, exchanged: Exchanged, after: Position, probe: Probe) -> Content:
+        """Return the step's result. ``after`` is its position if it goes as planned."""
+        position = self.position
+        judged, must_undo = steps.judge(position, exchanged.reports)
+        if must_undo:
+            self._logger.log_undone(self.step, judged.whole_size > position.whole_size)
+            return Content(schedule.undone(judged, steps.view.id), steps.undo(exchanged.reports))
+        # After a resume, the first step may show that the script now passes weights.
+        if steps.batcher is not self._announced and (judged.whole_size or not position.whole_size):
+            self._announced = steps.batcher
+            self.member.report_idle(self._logger.log_division(steps))
         result = steps.conclude(exchanged)
-        if any(steps.retries.retried):
-            after = schedule.advance(position, steps.view.id, steps.consumed, epoch_size)
+        if judged is not position or any(steps.retries.retried):
+            after = schedule.advance(
+                judged, steps.view.id, steps.consumed, self._selector.epoch_size(position)
+            )
         is_known = after.epoch == position.epoch and not any(steps.retries.retried)
-        digest = self._checks.order_digest(position.epoch, max(ends)) if is_known else None
+        digest = self._checks.order_digest(position.epoch, steps.end(position)) if is_known else None
         after = after.model_copy(update={"stream_digest": digest})
         if result["loss"] is not None:
-            is_explicit = any(Weighting.EXPLICIT in report.weightings for report in exchanged.reports)
+            is_explicit = any(report.is_weighted for report in exchanged.reports)
             weight = exchanged.weight if is_explicit else sum(map(count, result["counted"].values()))
             after = schedule.add_loss(after, position.epoch, result["loss"], weight)
         if self.plan.division.estimates_speedup:
@@ -603,7 +657,7 @@ class GradientLoop(TrainingLoop):
         self.member.notify(events.StatusChanged(metrics=self._metrics.encoded()))
 
     def evaluate(self, evaluation: Evaluation) -> dict[str, Any]:
-        if not self.is_running or self._awaits_backward:
+        if not self.is_running or self._awaits_backward or self.is_undone:
             return evaluation.run_alone()
         member = self.member
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable
 
 from frogzmq.base.advice import option
@@ -67,7 +68,7 @@ def _problems(steps: ViewSteps, reports: list[StepReport]) -> dict[str, str]:
                 f"{name} makes the steps {slow[1]:.1f} times as long as they would be without it, because "
                 "this loop computes a batch on every member. Stop that member."
             )
-    if speedup is not None and speedup.is_slowdown:
+    if speedup is not None and speedup.is_slowdown and batcher.whole_size < batcher.batch_size:
         problems[_SLOWDOWN] = (
             "The team is slower than its fastest member would be alone. "
             f"{_slowdown_cause(speedup, steps.names)} Use a larger global batch."
@@ -95,6 +96,8 @@ class StepLogger:
         self._speedup_due_at = 0.0
         self._logged_shares: dict[str, int] = {}
         self._shares_due_at = 0.0
+        self._totals: Counter[str] = Counter()  # the samples by member
+        self._idle_advice = ""
         self._skip_messages = 0
         self._omitted_messages = 0
         self._skip_due_at = 0.0
@@ -104,29 +107,43 @@ class StepLogger:
             self._topics.add(topic)
             self._log(text, routine=routine)
 
-    def log_division(self, steps: ViewSteps) -> None:
-        """Log what follows from the way in which a new view divides its steps."""
-        batcher = steps.batcher
+    def log_division(self, steps: ViewSteps) -> str:
+        """Log what follows from a new way to divide the steps. Return the run's advice about idle members."""
+        batcher, division = steps.batcher, self._division
         self._speedup_due_at = self._shares_due_at = 0.0
         self._problem_since = {}
         self._has_advised = False
-        if batcher.members == 1:
-            return
         batches = len(batcher.typical_sizes())
-        idle = f"Only {batches} of {batcher.members} members can work at a time, because"
-        if not batcher.is_whole:
-            if batches < batcher.members and self._division.small_step_advice:
-                self._log_once("idle", f"{idle} {self._division.small_step_advice}")
-            return
-        if batches < batcher.members:
-            noun = "batches" if batches > 1 else "batch"
-            self._log_once("idle", f"{idle} a step has {batches} whole {noun}. {self._division.idle_advice}")
-        if batches > 1 and batcher.min_size > 1:
-            self._log_once(
-                "statistics",
-                "The running statistics of BatchNorm follow only the batches of the member with the largest "
-                "share, so they differ from a single process's. The gradients do not.",
+        cause = division.small_step_advice
+        if batcher.is_whole or batcher.whole_size:
+            advice = division.idle_advice
+            if batcher.whole_size:
+                advice = f"{division.weight_advice} Otherwise, accumulate a micro-batch for each member."
+            cause = f"a step has {batches} whole {'batches' if batches > 1 else 'batch'}. {advice}"
+            if batches > 1 and batcher.min_size > 1:
+                self._log_once(
+                    "statistics",
+                    "The running statistics of BatchNorm follow only the batches of the member with the "
+                    "largest share, so they differ from a single process's. The gradients do not.",
+                )
+        if 0 < batcher.whole_size < batcher.batch_size:
+            self._log_once(str(batcher.whole_size), division.explain_accumulation(batcher.whole_size))
+        if batches < batcher.members and cause:
+            self._idle_advice = (
+                f"Only {batches} of {batcher.members} members can work at a time, because {cause}"
             )
+            self._log_once("idle", self._idle_advice)
+        return self._idle_advice
+
+    def log_undone(self, step: int, is_unknown: bool) -> None:
+        cause = "its loss cannot be recombined" if is_unknown else "its loss must be measured again"
+        self._log(f"Step {step} is undone and repeated, because {cause}.", routine=True)
+
+    def log_totals(self) -> None:
+        """Log each member's part of the samples in the steps that this member has taken."""
+        if len(self._totals) > 1 and (total := self._totals.total()):
+            listed = [f"{samples / total:.0%} on {name}" for name, samples in self._totals.most_common()]
+            self._log(f"Shares of the samples: {list_some(listed, LISTED_SHARES)}.", routine=True)
 
     def log_speed(self, steps: ViewSteps, reports: list[StepReport]) -> None:
         """Log the team's speed, and advice about a problem that has lasted."""
@@ -156,6 +173,7 @@ class StepLogger:
             _debug(_tuning_options(speedup, steps))
 
     def log_shares(self, shares: dict[str, int], step: int) -> None:
+        self._totals.update(shares)
         now = self._clock()
         if now >= self._shares_due_at and shares != self._logged_shares:
             self._logged_shares = shares

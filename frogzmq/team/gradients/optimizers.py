@@ -16,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from frogzmq.backend.errors import untraced
 from frogzmq.errors import ConfigError
-from frogzmq.team.losses import leaves
+from frogzmq.team.loss_terms import leaves
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.groups import parameters_of
 from frogzmq.team.state.preflight import ids_within, instances_of

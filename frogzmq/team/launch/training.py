@@ -70,6 +70,7 @@ class Training:
     """Reports how a member's loop ends. ``checkpoint`` is its directory, if there is one.
 
     Attributes:
+        advice: Why a member had no work, and how to change that.
         record: Also gets that report, if no launcher keeps a record of the run.
     """
 
@@ -80,6 +81,7 @@ class Training:
         self._leader: PeerId | None = None
         self._is_leader = False
         self._state = LoopState.RUNNING
+        self.advice = ""
         self.record: MemberRecord | None = None
 
     def end(self, position: Position, leader: PeerId, *, is_leader: bool, is_paused: bool) -> None:
@@ -111,6 +113,7 @@ class Training:
             step=position.step,
             leader=self._leader,
             refusal=refusal,
+            advice=self.advice,
         )
         entry = JournalEntry(
             report=report,

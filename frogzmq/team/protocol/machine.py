@@ -382,7 +382,7 @@ class MemberMachine:
             self._published = True
             out.append(events.PublishState(self.position))
         if backlog.results:
-            if backlog.results[0].position.step == self.position.step:
+            if backlog.results[0].position.evaluations > self.position.evaluations:
                 raise ConfigError(
                     f"The team evaluated after step {self.position.step - 1}, but this member did not. "
                     f"{EVALUATION_ADVICE}"
@@ -399,7 +399,7 @@ class MemberMachine:
         if backlog.results:
             if is_step and self._request.skipped:
                 return events.NoResult()
-            if is_step != (backlog.results[0].position.step > self.position.step):
+            if is_step == (backlog.results[0].position.evaluations > self.position.evaluations):
                 raise ConfigError(
                     f"This member and the team evaluate after different steps. {EVALUATION_ADVICE}"
                 )
@@ -509,7 +509,7 @@ class MemberMachine:
         self._set_position(position)
         roster = self.roster
         last_view = position.views[-1][0] if position.views else ""
-        results = position.step, position.evaluations, position.lineage
+        results = position.step, position.evaluations + position.undone_steps, position.lineage
         members = [roster.me, *roster.teammates(*PRESENT_PHASES)]
         followers = sum(0 <= member.status.followed_at < position.step for member in members)
         roster.update(

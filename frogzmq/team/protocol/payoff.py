@@ -54,7 +54,7 @@ class Payoff:
 
     def __init__(self, view: View, sizes: Sequence[int], suffices: Suffices, gradient: GradientSize) -> None:
         self._members = view.members
-        self._sizes = sizes
+        self.sizes = sizes
         self._suffices = suffices
         self.gradient = gradient
         self._steps = 0
@@ -75,7 +75,7 @@ class Payoff:
         if self.step_s <= MIN_SAVING_S or not all(pace.speed for pace in reported_paces(reports)):
             return None
         machines = [member.who.peer for member in self._members]
-        return self._choose(_StepModel(window, machines, sites, self._sizes), reports)
+        return self._choose(_StepModel(window, machines, sites, self.sizes), reports)
 
     def _choose(self, model: _StepModel, reports: Sequence[StepReport]) -> Choice | None:
         ranks = range(len(reports))

@@ -68,7 +68,7 @@ class Pieces(Protocol):
 class PiecePlanner(Planner):
     """Gives each piece of a step to the member that would finish it first. Slow members may get none."""
 
-    def __init__(self, view: View, pieces: Pieces) -> None:
+    def __init__(self, view: View, pieces: Pieces, first_measurements: int = FIRST_MEASUREMENTS) -> None:
         self._pieces = pieces
         # Fixed costs count all pieces as this large, because a smaller whole micro-batch has the same one.
         self._size = pieces.typical_sizes()[0]
@@ -77,7 +77,7 @@ class PiecePlanner(Planner):
         self._held = [member.status.held for member in view.members]
         self._statuses = [member.status for member in view.members]
         self._ranks = range(len(view.members))
-        self._missing_measurements = [0 if pace.speed else FIRST_MEASUREMENTS for pace in self._speeds]
+        self._missing_measurements = [0 if pace.speed else first_measurements for pace in self._speeds]
         self._idle_steps = [0] * len(self._ranks)
         self._idle_s = [0.0] * len(self._ranks)
         self._costs: list[float] = []  # of the current step's pieces

@@ -64,6 +64,12 @@ def test_a_paused_worker_can_join_the_next_loop_of_a_member_that_outlives_the_le
     assert job.report(B, FAILED, exit_code=3, training=ended(A)) == [C]
 
 
+def test_the_summary_repeats_the_advice_about_an_idle_member_once(job):
+    for machine in (A, B):
+        job.report(machine, FINISHED, exit_code=0, training=ended(A).model_copy(update={"advice": "Split."}))
+    assert closing_warnings(job.job) == ["Split."]
+
+
 def test_another_members_failure_is_not_the_jobs(job):
     job.report(B, FAILED, exit_code=3, training=ended(A))
     job.report(A, FINISHED, exit_code=0, training=ended(A))

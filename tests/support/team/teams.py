@@ -86,10 +86,10 @@ class Learner:
         self.schedule = torch.optim.lr_scheduler.MultiStepLR(self.optimizer, [3, 9, 20], 0.7)
         self.scaler = torch.amp.GradScaler("cpu", init_scale=2.0, growth_interval=9)
 
-    def backward(self, step: int, x: torch.Tensor, y: torch.Tensor, weight: float = 1.0) -> None:
+    def loss(self, step: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
         if step == 5:
             self.model.first.bias.requires_grad_()
-        self.scaler.scale(nn.functional.mse_loss(self.model(x), y) * weight).backward()
+        return self.scaler.scale(nn.functional.mse_loss(self.model(x), y))
 
     def update(self) -> None:
         self.scaler.unscale_(self.optimizer)
@@ -107,7 +107,7 @@ def single_process_result(steps: list[list[int]]) -> list[float]:
     """Train in one process on these batches of indices, and return the final state."""
     learner = Learner(Script())
     for step, indices in enumerate(steps):
-        learner.backward(step, *torch.utils.data.default_collate([ROWS[index] for index in indices]))
+        learner.loss(step, *torch.utils.data.default_collate([ROWS[index] for index in indices])).backward()
         learner.update()
     return learner.flat_state()
 
@@ -141,7 +141,8 @@ def _train(script: Script) -> list[float]:
         parts = torch.arange(len(x)).split(3 if script.micro_batches else BATCH)
         for part in parts:
             with nullcontext() if part is parts[-1] else team.no_sync():
-                learner.backward(team.step, x[part], y[part], len(part) / len(x))
+                loss = learner.loss(team.step, x[part], y[part])
+                team.backward(loss, len(part)) if script.micro_batches else loss.backward()
         learner.update()
         if team.step == script.diverge_at:
             learner.model.last.bias.data += 1
@@ -164,7 +165,7 @@ def _train_diloco(script: Script) -> list[float]:
             break
         if inner_step == script.awaits[0]:
             wait_for_members(team, script.awaits[1])
-        learner.backward(0, x, y)
+        learner.loss(0, x, y).backward()
         learner.update()
         row = {"epoch": team.epoch, "indices": team.global_indices, "batch_sizes": team.local_batch_sizes}
         note((team._loop.number, row | {"step": team.step}))

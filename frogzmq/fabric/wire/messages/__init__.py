@@ -6,4 +6,4 @@ message has a *kind* number. Kinds are append-only; 34, 35, 42, 49, 56, 57 and 7
 peers, and 46, 49, 118 and 120 on the local socket.
 """
 
-PROTOCOL = 38  #: Version of all messages between processes. Both ends of a connection must use the same one.
+PROTOCOL = 39  #: Version of all messages between processes. Both ends of a connection must use the same one.

@@ -90,6 +90,7 @@ class Batching:
 
     allows_idle: bool = False  #: Whether its loop can take a step without computing anything.
     costs: U32 = 0  #: Digest of the costs of its samples, such as their tokens; 0 if it knows none.
+    micro_batch_size: U63 = 0  #: The most samples that it computes at once.
 
 
 @dataclass(frozen=True)
@@ -128,7 +129,7 @@ class Progress:
     """The steps and evaluations whose results a member has."""
 
     step: U63 = 0  #: Number of steps.
-    evaluations: U63 = 0  #: Number of shared evaluations.
+    evaluations: U63 = 0  #: Number of shared evaluations, and of steps that were undone.
     lineage: MaybeId = ""  #: Digest of those steps and evaluations. Equal lineages imply equal states.
     last_view: MaybeId = ""  #: The view in which the member finished its last step.
     size: Count = 0  #: Number of members in that view.

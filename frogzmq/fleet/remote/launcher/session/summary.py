@@ -11,6 +11,7 @@ from frogzmq.base.text import format_duration, list_some
 from frogzmq.fabric.client.launches import combine_reports, explain_refusal
 from frogzmq.fabric.wire.launch import JobState, JobStatus, Results, exit_text
 from frogzmq.fabric.wire.metrics import EVALUATION_LOSSES, LOSS
+from frogzmq.fabric.wire.reports import printable
 from frogzmq.fleet.commands import EXIT_INTERRUPTED
 from frogzmq.fleet.remote.launcher.job import Job
 from frogzmq.fleet.remote.launcher.listing import Sweep
@@ -100,6 +101,8 @@ def closing_warnings(job: Job, silent: Collection[Machine] = ()) -> list[str]:
     report = combine_reports(status.training for status in job.last_seen.values() if status.training)
     if report is not None and report.refusal is not None:
         warnings.append(line + explain_refusal(report.refusal, sys.argv[1:]))
+    if report is not None and report.advice:
+        warnings.append(line + printable(report.advice))
     if job.was_repeated and not silent:
         names = join_names(sorted(machine.name for machine in job.last_seen))
         warnings.append(
