@@ -135,9 +135,8 @@ class ViewSteps:
         self._paces = schedule.reported_paces(reports)
         if position.whole_size:
             counted = [report.is_weighted for report in reports if report.weight]
-            size = (
-                0 if counted and all(counted) else self.batcher.whole_size
-            )  # the script may have been edited
+            # A resumed script may have begun to pass weights.
+            size = 0 if counted and all(counted) else self.batcher.whole_size
             return position.model_copy(update={"whole_size": size}), not any(self.assigned)
         forms = [form for report in reports for form in report.loss_forms]
         shares = zip(self.assigned, reports, strict=True)
