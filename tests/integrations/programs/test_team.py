@@ -223,7 +223,7 @@ def test_two_members_of_an_unseeded_lightning_program_match_the_stock_accumulati
 def test_an_idle_member_of_a_lightning_program_names_the_flag(frogzmq, tmp_path):
     (tmp_path / "train.py").write_text(HAS_TURN + UNSEEDED_LIGHTNING)
     text = frogzmq("run", "--team", "--nproc-per-node", "2", "train.py", "team").finish()
-    assert "To use all members, pass --batches-per-step N" in text
+    assert text.index("To use all members, pass --split-batches") < text.index("pass --batches-per-step N")
     assert "enlarges the global batch" in text
 
 
