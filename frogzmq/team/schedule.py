@@ -257,9 +257,10 @@ def assign(
     return assigned
 
 
-def made_unequal(assigned: list[Spans], min_share: int) -> list[Spans]:
-    """Move a sample from the second share to the first, or all of them if too few would remain."""
-    one, other, *_ = (rank for rank, spans in enumerate(assigned) if spans)
+def made_unequal(assigned: list[Spans], min_share: int, attempt: int) -> list[Spans]:
+    """Move a sample between two shares, or all if too few would remain. Each attempt picks other shares."""
+    working = [rank for rank, spans in enumerate(assigned) if spans]
+    one, other = working[-attempt % len(working)], working[(1 - attempt) % len(working)]
     moved = first(assigned[other], 1) if count(assigned[other]) > min_share else assigned[other]
     changed = {one: union(assigned[one] + moved), other: without(assigned[other], moved)}
     return [changed.get(rank, spans) for rank, spans in enumerate(assigned)]

@@ -222,6 +222,16 @@ def test_an_unknown_loss_keeps_its_batches_whole(scripted, name, is_plain):
     assert working(members[0]) == 1
 
 
+@pytest.mark.integration
+@pytest.mark.table("simulations", in_ci=["padding"])
+@pytest.mark.parametrize("name", ["a VAE", "padding", "in-batch negatives"])
+def test_a_dozen_members_with_one_sample_each_equal_one_process(scripted, name):
+    loss_of = (KNOWN | UNKNOWN)[name]
+    members = scripted.run(*[partial(train, loss_of)] * BATCH)
+    assert_equal(members, one_process(loss_of))
+    assert working(members[0]) == (BATCH if name in KNOWN else 1)
+
+
 def random_loss(draw):
     """Combine per-sample values with reductions, masks, factors, penalties and nonlinear functions."""
     values = [
@@ -261,7 +271,7 @@ def random_loss(draw):
 
 @pytest.mark.table("simulations", in_ci=[str(seed) for seed in range(40)])
 @pytest.mark.parametrize("seed", range(600))
-def test_any_loss_gives_one_processs_weights(scripted, seed):
+def test_any_loss_ends_with_the_weights_of_one_process(scripted, seed):
     draw = random.Random(seed)
     first, later = random_loss(draw), draw.choice([None, None, random_loss(draw)])
     speeds = draw.choice([[1, 1], [1, 1, 1], [2, 1], [20, 30, 10], [11, 1]])
@@ -423,7 +433,7 @@ def test_every_loss_is_unknown_if_torch_has_renamed_its_nodes(scripted, monkeypa
     assert working(members[0]) == 1
 
 
-def test_an_idle_member_computes_one_sample_and_the_log_says_why(scripted):
+def test_an_idle_member_computes_one_sample_and_the_reason_is_logged(scripted):
     fast, slow = scripted.run(*[partial(train, rmse, epochs=4)] * 2, speeds=[10, 1])
     assert [sizes for *_, sizes in fast.notes[1:]] == [[BATCH]] * 12
     assert [sizes for *_, sizes in slow.notes[1:]] == [[1]] * 12

@@ -100,7 +100,7 @@ class ViewSteps:
         if self.batcher.whole_size:
             self._keep_whole(position.epoch, pool)
         elif self._needs_second_size(position):
-            self.assigned = schedule.made_unequal(self.assigned, self.batcher.min_size)
+            self.assigned = schedule.made_unequal(self.assigned, self.batcher.min_size, position.undone_steps)
 
     def _needs_second_size(self, position: Position) -> bool:
         """Return whether the shares are equal, and the loss has yet to be measured at another size."""
