@@ -119,10 +119,8 @@ class TeamOptions:
                     f"{self._caller}: The training DataLoader has a custom batch_sampler, whose batches "
                     f"cannot be split. Pass {whole}."
                 )
-            is_whole, advice = (
-                True,
-                f"The batch sampler's batches cannot be split. To use all members, {larger}.",
-            )
+            is_whole = True
+            advice = f"The batch sampler's batches cannot be split. To use all members, {larger}."
         else:
             is_whole = bool(self.whole_batches)
             advice = (

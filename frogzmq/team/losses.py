@@ -29,7 +29,10 @@ def _widened(value: Tensor) -> Tensor:
 def _on_host(values: Sequence[Tensor | float]) -> list[float]:
     """Return these scalars as numbers, with at most one copy from their device."""
     tensors = [_widened(value) for value in values if isinstance(value, Tensor)]
-    read = iter(torch.stack([each.to(tensors[0].device) for each in tensors]).tolist() if tensors else ())
+    numbers = []
+    if tensors:
+        numbers = torch.stack([tensor.to(tensors[0].device) for tensor in tensors]).tolist()
+    read = iter(numbers)
     return [next(read) if isinstance(value, Tensor) else value for value in values]
 
 

@@ -96,7 +96,7 @@ class Batcher:
         )
 
     def planner(self, view: View) -> Planner:
-        if self.whole_size:  # a placeholder gives the first measurements, and delays nobody
+        if self.whole_size:  # Placeholders provide the first measurements without delaying a step.
             return PiecePlanner(view, self, first_measurements=0)
         if self.is_whole or self.allows_idle:
             return PiecePlanner(view, self)

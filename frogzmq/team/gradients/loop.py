@@ -391,7 +391,7 @@ class GradientLoop(TrainingLoop):
             samples = (
                 len(self.feed.parts) * batcher.micro_batch_size if batcher.is_whole else count(self.loaded)
             )
-            # A small placeholder understates the speed, so it gives only the first measurements.
+            # A small placeholder understates the speed, so it is timed only until the speed is known.
             is_idle = batcher.whole_size and self._has_placeholder and self._timer.measurements >= TIMED_STEPS
             self._timer.end_work(0 if is_idle else batcher.cost(self.epoch, self.loaded), samples)
         self._check_passes()

@@ -118,7 +118,10 @@ class StepLogger:
         if batcher.is_whole or batcher.whole_size:
             advice = division.idle_advice
             if batcher.whole_size:
-                advice = f"{division.weight_advice} Otherwise, accumulate a micro-batch for each member."
+                advice = (
+                    f"{division.weight_advice} Otherwise, accumulate a micro-batch of the current size for "
+                    "each member, which enlarges the global batch."
+                )
             cause = f"a step has {batches} whole {'batches' if batches > 1 else 'batch'}. {advice}"
             if batches > 1 and batcher.min_size > 1:
                 self._log_once(
