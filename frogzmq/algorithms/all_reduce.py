@@ -20,10 +20,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes
-from frogzmq.backend.tensors.packing import host_copies
 from frogzmq.backend.torch_version import all_gather_single
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.devices.conversion import Bytes, as_bytes
+from frogzmq.devices.packing import host_copies
 from frogzmq.fabric.client.group import GroupHandle
 
 SHARD_TAG = 1

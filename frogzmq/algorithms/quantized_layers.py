@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from frogzmq.backend.tensors.conversion import host_copy
+from frogzmq.devices.conversion import host_copy
 
 _OPTIONS_KEY = ".quant_state.bitsandbytes__"
 _INT8_KEYS = ("SCB", "weight_format")

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
+from frogzmq.devices.conversion import Bytes, as_bytes, host_copy, is_plain
 from frogzmq.errors import ConfigError, Mismatch
 
 __all__ = ["ReplicaSync", "keep_in_sync"]

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from frogzmq.algorithms.all_reduce import GroupTransport
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode
-from frogzmq.backend.tensors.conversion import as_bytes
+from frogzmq.devices.conversion import as_bytes
 from frogzmq.fabric.client.group import GroupHandle
 
 SITE_TAG = 2

@@ -13,8 +13,9 @@ import torch
 from torch import Tensor
 
 from frogzmq.backend.errors import BadTensor, UnsupportedType
-from frogzmq.backend.tensors.accelerator import is_accelerator, need_one_thread
-from frogzmq.backend.tensors.conversion import (
+from frogzmq.base.types import DTYPES
+from frogzmq.devices.accelerator import is_accelerator, need_one_thread
+from frogzmq.devices.conversion import (
     TORCH_DTYPES,
     Bytes,
     as_bytes,
@@ -22,8 +23,7 @@ from frogzmq.backend.tensors.conversion import (
     is_plain,
     read_bytes,
 )
-from frogzmq.backend.tensors.staging import OutputStaging
-from frogzmq.base.types import DTYPES
+from frogzmq.devices.staging import OutputStaging
 
 _deferred_write_backs: deque[Callable[[], None]] = deque()
 

@@ -40,12 +40,12 @@ from frogzmq.backend.errors import (
     untraced,
 )
 from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, update_rank_maps
-from frogzmq.backend.tensors.accelerator import available_accelerator
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
-from frogzmq.backend.tensors.staging import overwrite, wait_for_queued_work
 from frogzmq.backend.work import CompositeWork, FrogWork, GroupWork, count_step
 from frogzmq.base.text import inflect
 from frogzmq.base.types import DTYPES, Descriptor, OpKind, ReduceOp, unsupported_reason
+from frogzmq.devices.accelerator import available_accelerator
+from frogzmq.devices.conversion import Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
+from frogzmq.devices.staging import overwrite, wait_for_queued_work
 from frogzmq.errors import DeadlineExceeded, Mismatch
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.fabric.client.group import GroupHandle

@@ -23,10 +23,10 @@ from blake3 import blake3
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.backend.errors import UnsupportedType, as_torch_errors, untraced
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.backend.tensors.conversion import read_bytes
 from frogzmq.base.digests import root_of, tensor_root
 from frogzmq.base.text import inflect
 from frogzmq.base.types import Descriptor, Digest, OpKind, ReduceOp
+from frogzmq.devices.conversion import read_bytes
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.core.collectives.receipts import Difference, first_difference

@@ -106,7 +106,7 @@ def _create(options: Any, pg_options: object) -> ProcessGroup:
     import torch
 
     from frogzmq.backend.create import create_group
-    from frogzmq.backend.tensors.accelerator import available_accelerator
+    from frogzmq.devices.accelerator import available_accelerator
 
     # Probe for a GPU only now, because a process that forks after the probe cannot use CUDA in the child.
     # ShardedTensor and others place tensors on the registered devices, so those must exist.

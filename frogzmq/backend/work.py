@@ -36,8 +36,8 @@ from torch.utils._pytree import tree_leaves
 from frogzmq.backend import Duration, to_seconds
 from frogzmq.backend.buffers import run_deferred_write_backs
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
-from frogzmq.backend.tensors.accelerator import accelerator_of, need_one_thread
 from frogzmq.base.platform import forks
+from frogzmq.devices.accelerator import accelerator_of, need_one_thread
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.handles import OpHandle

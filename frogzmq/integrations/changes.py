@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from frogzmq.backend.tensors.digests import sample_values
+from frogzmq.devices.digests import sample_values
 from frogzmq.errors import ConfigError
 from frogzmq.team.state.layout import persistent_buffers
 

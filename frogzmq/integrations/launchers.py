@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from frogzmq.backend import lone_ranks
-from frogzmq.backend.tensors.accelerator import unmasked_index
+from frogzmq.devices.accelerator import unmasked_index
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import GPU_INDICES_VARIABLE, auxiliary_environment, mutable_environment
 from frogzmq.fabric.runtime.schedulers import slurm_task

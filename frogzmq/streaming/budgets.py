@@ -9,8 +9,8 @@ from typing import TypeAlias
 
 import torch
 
-from frogzmq.backend.tensors.accelerator import accelerator_of, unmasked_index
 from frogzmq.base.platform.shared_memory import available_memory
+from frogzmq.devices.accelerator import accelerator_of, unmasked_index
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import (
     MAX_MEMORY_VARIABLE,

@@ -7,10 +7,10 @@ import weakref
 
 import numpy as np
 
-from frogzmq.backend.tensors.conversion import Bytes
 from frogzmq.base.platform.memory import resident_memory
 from frogzmq.base.platform.processes import trim_heap
 from frogzmq.base.platform.shared_memory import map_private
+from frogzmq.devices.conversion import Bytes
 
 ALLOWED_GROWTH_BYTES = 32 << 20
 

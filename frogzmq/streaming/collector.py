@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from frogzmq.backend.tensors.conversion import host_copy, is_plain
-from frogzmq.backend.tensors.digests import tensor_digest
 from frogzmq.base.platform.processes import trim_heap
+from frogzmq.devices.conversion import host_copy, is_plain
+from frogzmq.devices.digests import tensor_digest
 from frogzmq.streaming.blocks import find_callers
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.files import OffloadFile, Region

@@ -13,12 +13,12 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes
-from frogzmq.backend.tensors.digests import tensor_digest
 from frogzmq.base.files import explain_os_errors
 from frogzmq.base.platform import files
 from frogzmq.base.platform.files import DIRECT_READ_ALIGNMENT
 from frogzmq.base.platform.shared_memory import is_memory_backed
+from frogzmq.devices.conversion import Bytes, as_bytes
+from frogzmq.devices.digests import tensor_digest
 from frogzmq.errors import ConfigError, IntegrityError, StoreFull
 
 Version = tuple[int, int, int]  # a file's size, and the times of its last modification and status change

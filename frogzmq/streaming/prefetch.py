@@ -12,10 +12,10 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.accelerator import accelerator_of
-from frogzmq.backend.tensors.staging import DeviceTransfer
 from frogzmq.base.background import BackgroundThread
 from frogzmq.base.platform import forks
+from frogzmq.devices.accelerator import accelerator_of
+from frogzmq.devices.staging import DeviceTransfer
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.files import Region
 from frogzmq.streaming.placement import DEVICE_BUFFER_BLOCKS, Tier

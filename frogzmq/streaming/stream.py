@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.backend.errors import untraced
-from frogzmq.backend.tensors.accelerator import accelerator_of
 from frogzmq.base.platform import forks
+from frogzmq.devices.accelerator import accelerator_of
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.streaming.buffers import HeapTrimmer
 from frogzmq.streaming.files import Region

@@ -18,8 +18,8 @@ from torch.overrides import enable_reentrant_dispatch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from frogzmq.backend.errors import untraced
-from frogzmq.backend.tensors.digests import tensor_digest
 from frogzmq.base.compat import Self
+from frogzmq.devices.digests import tensor_digest
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.prefetch import Weight
 from frogzmq.streaming.refusals import SAVE_ADVICE, address_error, write_error

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.accelerator import describe_devices
 from frogzmq.base.text import list_some
+from frogzmq.devices.accelerator import describe_devices
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import WORKER_JOB_VARIABLE, environment
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest

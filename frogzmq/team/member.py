@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import cast
 
-from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.base.platform.shell import shell_command
+from frogzmq.devices.handoff import Handoff
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, InternalError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.launches import LaunchInfo

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.backend.tensors.conversion import as_bytes, host_copy
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.devices.conversion import as_bytes, host_copy
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.team import schedule

@@ -26,9 +26,9 @@ import frogzmq
 from frogzmq import hooks
 from frogzmq.algorithms import quantize
 from frogzmq.backend.buffers import output_buffers
-from frogzmq.backend.tensors import staging
-from frogzmq.backend.tensors.accelerator import accelerator_of
-from frogzmq.backend.tensors.conversion import read_bytes
+from frogzmq.devices import staging
+from frogzmq.devices.accelerator import accelerator_of
+from frogzmq.devices.conversion import read_bytes
 from frogzmq.diloco import DiLoCo
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, device.required]

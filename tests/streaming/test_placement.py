@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from frogzmq.backend.tensors.accelerator import Accelerator
+from frogzmq.devices.accelerator import Accelerator
 from frogzmq.errors import ConfigError
 from frogzmq.streaming import budgets
 from frogzmq.streaming.blocks import find_blocks

@@ -10,7 +10,7 @@ import torch
 from support.frameworks.streamed import WIDTH, backward_pass, load_streamed, make_input, make_model
 from torch import nn
 
-from frogzmq.backend.tensors.digests import tensor_digest
+from frogzmq.devices.digests import tensor_digest
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.parameters import make_resident
 from frogzmq.streaming.placement import Tier

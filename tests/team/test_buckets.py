@@ -10,7 +10,7 @@ import torch
 from support.team import teams
 from torch import nn
 
-from frogzmq.backend.tensors.conversion import as_bytes
+from frogzmq.devices.conversion import as_bytes
 from frogzmq.team.gradients import replica
 from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory
 from frogzmq.team.member import TeamMember

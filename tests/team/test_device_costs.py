@@ -16,8 +16,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from frogzmq import Team
-from frogzmq.backend.tensors import packing
 from frogzmq.base.types import OpKind
+from frogzmq.devices import packing
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.team.context import current_context, use_context
 from frogzmq.team.division import Division

@@ -23,9 +23,9 @@ from support.team.members import Members, note, wait_for_members
 from torch import nn
 
 from frogzmq import Checkpoint, Team
-from frogzmq.backend.tensors import packing
-from frogzmq.backend.tensors.accelerator import accelerator_of
-from frogzmq.backend.tensors.staging import ProducerStreams, overwrite
+from frogzmq.devices import packing
+from frogzmq.devices.accelerator import accelerator_of
+from frogzmq.devices.staging import ProducerStreams, overwrite
 from frogzmq.diloco import DiLoCo
 from frogzmq.fabric.client.handles import Handle
 from frogzmq.fabric.wire.team import Position

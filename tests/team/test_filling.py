@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext
 import pytest
 import torch
 
-from frogzmq.backend.tensors import accelerator
+from frogzmq.devices import accelerator
 from frogzmq.team.gradients.filling import BucketFiller
 
 DEVICE = torch.device("meta", 7)  # Only a label, which selects the adapter.

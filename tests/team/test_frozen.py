@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from frogzmq import Checkpoint, ConfigError, Team
-from frogzmq.backend.tensors import digests
+from frogzmq.devices import digests
 from frogzmq.fabric.wire.team import Position
 from frogzmq.team.protocol.setups import differences, frozen_fields, make_setup
 from frogzmq.team.state import frozen

@@ -23,7 +23,7 @@ from support.team.teams import ENDLESS, stop_once_joined
 from torch import nn
 
 import frogzmq
-from frogzmq.backend.tensors.digests import tensor_digest
+from frogzmq.devices.digests import tensor_digest
 from frogzmq.fabric.client.store import StoreClient
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ from torch import Tensor
 from frogzmq.algorithms.diloco.settings import OuterSettings, outer_step
 from frogzmq.algorithms.report import Report
 from frogzmq.backend.errors import untraced
-from frogzmq.backend.tensors.packing import copy_all, unpack
+from frogzmq.devices.packing import copy_all, unpack
 
 
 @untraced

@@ -19,7 +19,7 @@ from torch import Tensor
 from frogzmq.algorithms.all_reduce import QuantizedAllReduce
 from frogzmq.algorithms.diloco.settings import OuterSettings, outer_step
 from frogzmq.algorithms.quantize import BLOCK, block_slices, decode, decode_into
-from frogzmq.backend.tensors.packing import copy_all, unpack, with_moved_sources
+from frogzmq.devices.packing import copy_all, unpack, with_moved_sources
 from frogzmq.errors import FrogError
 
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from frogzmq.algorithms.diloco.fragment import Fragment, Update, partition
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.quantized_layers import has_variable_shape, load_quantization, quantization_keys
-from frogzmq.backend.tensors.packing import copy_all, host_copies, unpack
+from frogzmq.devices.packing import copy_all, host_copies, unpack
 from frogzmq.errors import ConfigError
 
 

@@ -20,7 +20,7 @@ from frogzmq.algorithms.diloco.fragment import Fragment, Update
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.speed import SpeedSource
-from frogzmq.backend.tensors.handoff import Handoff
+from frogzmq.devices.handoff import Handoff
 from frogzmq.errors import DeadlineExceeded
 from frogzmq.fabric.client.progress import progress
 

@@ -18,13 +18,13 @@ from typing import Any
 import torch
 
 import frogzmq
-from frogzmq.backend.tensors.accelerator import (
+from frogzmq.base.platform.children import ExitWatch
+from frogzmq.devices.accelerator import (
     accelerator_of,
     available_accelerator,
     describe_device,
     is_accelerator,
 )
-from frogzmq.base.platform.children import ExitWatch
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.client import Client
 from frogzmq.fleet.device_checks.backend import check_collectives, check_ddp

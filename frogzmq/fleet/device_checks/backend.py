@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch._C._distributed_c10d import FileStore
 from torch.nn.parallel import DistributedDataParallel
 
-from frogzmq.backend.tensors.accelerator import accelerator_of
+from frogzmq.devices.accelerator import accelerator_of
 from frogzmq.fleet.device_checks.rank import (
     CPU,
     STEPS,

@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor, nn
 
-from frogzmq.backend.tensors.packing import MAX_COPIES_IN_FLIGHT, MAX_PACKED_BYTES, copy_all, unpack
+from frogzmq.devices.packing import MAX_COPIES_IN_FLIGHT, MAX_PACKED_BYTES, copy_all, unpack
 from frogzmq.fleet.device_checks.rank import Rank, WrongResult
 from frogzmq.team.gradients.buckets import BucketMemory
 from frogzmq.team.gradients.filling import BucketFiller, FiniteSums

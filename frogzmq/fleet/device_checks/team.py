@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.packing import copy_all, host_copies
+from frogzmq.devices.packing import copy_all, host_copies
 from frogzmq.fleet.device_checks.rank import (
     BATCH_SIZE,
     CPU,

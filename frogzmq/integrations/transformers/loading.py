@@ -21,9 +21,9 @@ from packaging.version import Version
 from transformers import PreTrainedModel
 
 from frogzmq.algorithms.quantized_layers import stop_repacking
-from frogzmq.backend.tensors.accelerator import accelerator_of, available_accelerator, is_accelerator
 from frogzmq.base.logs import log_routine
 from frogzmq.base.text import format_bytes
+from frogzmq.devices.accelerator import accelerator_of, available_accelerator, is_accelerator
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.config import MAX_MEMORY_VARIABLE, mutable_environment
 from frogzmq.integrations.attributes import replaced_items

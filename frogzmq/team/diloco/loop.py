@@ -15,8 +15,8 @@ from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.report import Report
-from frogzmq.backend.tensors.conversion import as_bytes, host_copy
-from frogzmq.backend.tensors.packing import with_moved_sources
+from frogzmq.devices.conversion import as_bytes, host_copy
+from frogzmq.devices.packing import with_moved_sources
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import LossForm, MetricTotals, Position
 from frogzmq.team import schedule

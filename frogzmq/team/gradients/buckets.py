@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.packing import unpack
 from frogzmq.base.platform.shared_memory import map_private
+from frogzmq.devices.packing import unpack
 
 SAMPLED_VALUES = 1000
 

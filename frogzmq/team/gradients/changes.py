@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrizations import _SpectralNorm
 
 from frogzmq.algorithms.quantized_layers import is_quantized
-from frogzmq.backend.tensors.packing import copy_all, host_copies
 from frogzmq.base.advice import option
+from frogzmq.devices.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import Change
 from frogzmq.team.gradients.drift import DRIFT_TOLERANCE, ROUNDING_STEPS

@@ -21,9 +21,9 @@ from frogzmq.algorithms.all_reduce import share_buffers
 from frogzmq.algorithms.diloco.non_finite import became_non_finite
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes
-from frogzmq.backend.tensors.packing import host_copies
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
+from frogzmq.devices.conversion import Bytes, as_bytes
+from frogzmq.devices.packing import host_copies
 from frogzmq.errors import FrogError
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.handles import OpHandle

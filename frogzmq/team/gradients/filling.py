@@ -16,8 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from frogzmq.backend.tensors.packing import MAX_COPIES_IN_FLIGHT, bounded_groups, unpack
-from frogzmq.backend.tensors.staging import HostTransfer, ProducerStreams
+from frogzmq.devices.packing import MAX_COPIES_IN_FLIGHT, bounded_groups, unpack
+from frogzmq.devices.staging import HostTransfer, ProducerStreams
 
 
 class FiniteSums:

@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from frogzmq.backend.tensors.handoff import Handoff
+from frogzmq.devices.handoff import Handoff
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest

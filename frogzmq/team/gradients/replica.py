@@ -11,9 +11,9 @@ from torch import Tensor
 
 from frogzmq.algorithms.quantized_layers import is_quantized
 from frogzmq.backend.errors import untraced
-from frogzmq.backend.tensors.accelerator import accelerator_of
-from frogzmq.backend.tensors.digests import sample_values
-from frogzmq.backend.tensors.packing import copy_all, host_copies
+from frogzmq.devices.accelerator import accelerator_of
+from frogzmq.devices.digests import sample_values
+from frogzmq.devices.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
 from frogzmq.base.digests import digest_chunk
+from frogzmq.devices.conversion import Bytes, as_bytes, host_copy, is_plain
 from frogzmq.errors import ConfigError, WireError
 from frogzmq.fabric.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 

@@ -24,8 +24,8 @@ from frogzmq.algorithms.quantized_layers import (
     quantization_keys,
     stop_repacking,
 )
-from frogzmq.backend.tensors.digests import sample_values, tensor_digest
 from frogzmq.base.text import list_some
+from frogzmq.devices.digests import sample_values, tensor_digest
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import METADATA_KEY, OMITTED_KEY
 from frogzmq.streaming.tensor import StreamedTensor, digest_of

@@ -11,9 +11,9 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
-from frogzmq.backend.tensors.packing import copy_all
 from frogzmq.base.advice import option
 from frogzmq.base.text import list_some
+from frogzmq.devices.packing import copy_all
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import METADATA_KEY
 from frogzmq.team.protocol.setups import PRECISION, field_label, part_label

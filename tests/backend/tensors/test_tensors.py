@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.ranks.pool import Pool
 
-from frogzmq.backend.tensors.conversion import as_bytes
+from frogzmq.devices.conversion import as_bytes
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 R = dist.ReduceOp

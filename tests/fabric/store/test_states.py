@@ -7,7 +7,7 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from frogzmq.backend.tensors.conversion import read_bytes
+from frogzmq.devices.conversion import read_bytes
 from frogzmq.errors import ConfigError, IntegrityError, WireError
 from frogzmq.fabric.store import states
 from frogzmq.fabric.wire.content import build_manifest, parse_manifest

@@ -43,7 +43,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 import frogzmq
-from frogzmq.backend.tensors import accelerator
+from frogzmq.devices import accelerator
 
 NAME = "testdevice"
 required = pytest.mark.skipif(
@@ -127,9 +127,7 @@ def _check_use() -> None:
 def _is_uncounted(file: str, function: str) -> bool:
     if function in _UNCOUNTED_FUNCTIONS:
         return True
-    return file.startswith(_UNCOUNTED_FILES) and not file.startswith(
-        "backend/tensors/"
-    )  # teams use these too
+    return file.startswith(_UNCOUNTED_FILES) and not file.startswith("devices/")  # teams use these too
 
 
 def _count_wait() -> None:
@@ -398,7 +396,7 @@ class Costs(TorchDispatchMode):
         result = function(*args, **kwargs or {})
         tensors = [each for each in tree_leaves((result, args)) if isinstance(each, Tensor) and each.dim()]
         callers = [] if _lock._is_owned() else _frogzmq_callers()  # the lock is held while kernels run
-        is_ours = callers and callers[0][0].startswith(("backend/tensors/", "team/gradients/"))
+        is_ours = callers and callers[0][0].startswith(("devices/", "team/gradients/"))
         if is_ours and tensors and not function.is_view and "empty" not in function.__name__:
             self._count(tensors, non_blocking=args[-1] is True)
         return result

@@ -37,7 +37,7 @@ SEE_THE_GPU = (
     "kernels",
     "frogzmq.integrations.transformers.loading",
     "frogzmq.streaming.budgets",
-    "frogzmq.backend.tensors.accelerator",
+    "frogzmq.devices.accelerator",
     "frogzmq.fleet.device_checks",
 )
 OLD_DRIVER = "CUDA initialization: The NVIDIA driver on your system is too old."

@@ -14,11 +14,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from frogzmq import pickles
-from frogzmq.backend.tensors.conversion import Bytes
 from frogzmq.base.advice import option
 from frogzmq.base.files import disk_of, expand_path
 from frogzmq.base.logs import log_routine
 from frogzmq.base.text import format_bytes, format_duration
+from frogzmq.devices.conversion import Bytes
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.fabric.client.store import StoreClient
 from frogzmq.fabric.config import environment, locate_runtime_dir

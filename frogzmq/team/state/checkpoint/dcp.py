@@ -15,8 +15,8 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from frogzmq.backend.tensors.conversion import host_copy
-from frogzmq.backend.tensors.digests import tensor_digest
+from frogzmq.devices.conversion import host_copy
+from frogzmq.devices.digests import tensor_digest
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import METADATA_KEY, Position
 from frogzmq.team.state.checkpoint.optimizer_names import (

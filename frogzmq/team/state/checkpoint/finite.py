@@ -15,8 +15,8 @@ import numpy as np
 import torch
 
 from frogzmq.backend.buffers import dtype_name
-from frogzmq.backend.tensors.conversion import Bytes, read_bytes
 from frogzmq.base.digests import digest_chunk
+from frogzmq.devices.conversion import Bytes, read_bytes
 from frogzmq.errors import IntegrityError
 from frogzmq.fabric.store.states import tensor_paths
 from frogzmq.fabric.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, StateManifest, TensorEntry

@@ -22,10 +22,10 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from frogzmq.backend.tensors.handoff import Handoff
 from frogzmq.base.digests import Buffer
 from frogzmq.base.platform import forks, processes
 from frogzmq.base.types import PeerId
+from frogzmq.devices.handoff import Handoff
 from frogzmq.errors import GroupBroken, WireError
 from frogzmq.fabric.client.calls import RemoteCalls
 from frogzmq.fabric.client.store import Offer

@@ -17,9 +17,9 @@ from typing import Literal, TypeVar
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from frogzmq.backend.tensors.conversion import Bytes
 from frogzmq.base.text import plural
 from frogzmq.base.types import PeerId
+from frogzmq.devices.conversion import Bytes
 from frogzmq.errors import FrogError, GroupBroken, IntegrityError, WireError
 from frogzmq.fabric.store import states
 from frogzmq.fabric.wire.content import ChunkRef

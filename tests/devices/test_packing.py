@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from frogzmq.backend.tensors.packing import pack, unpack
+from frogzmq.devices.packing import pack, unpack
 
 pytestmark = pytest.mark.torch
 

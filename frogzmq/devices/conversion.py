@@ -12,8 +12,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.staging import HostTransfer
 from frogzmq.base.types import DTYPES, DType
+from frogzmq.devices.staging import HostTransfer
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 """A tensor's elements in logical (row-major) order. Strides are ignored, since they may differ by rank."""

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from frogzmq.backend.tensors.accelerator import Event, accelerator_of
+from frogzmq.devices.accelerator import Event, accelerator_of
 
 
 def overwrite(target: Tensor, source: Tensor, *, non_blocking: bool = False) -> None:

@@ -9,7 +9,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from frogzmq.backend.tensors.conversion import Bytes, as_bytes, host_copy, is_plain
+from frogzmq.devices.conversion import Bytes, as_bytes, host_copy, is_plain
 
 PIECE_BYTES = 4 << 20  # of a tensor that is on a GPU or not contiguous
 DIGEST_BYTES = 16

@@ -8,7 +8,7 @@ import pytest
 import torch
 from support.running.waiting import DEADLINE_S
 
-from frogzmq.backend.tensors.handoff import Handoff
+from frogzmq.devices.handoff import Handoff
 from frogzmq.errors import GroupBroken
 
 pytestmark = pytest.mark.torch

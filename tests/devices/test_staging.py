@@ -12,7 +12,7 @@ from support.peers.processes import ROOT
 from torch.utils._device import _device_constructors
 
 from frogzmq.backend.buffers import output_buffers, premultiplied
-from frogzmq.backend.tensors.conversion import read_bytes
+from frogzmq.devices.conversion import read_bytes
 
 pytestmark = pytest.mark.torch
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from frogzmq.backend.tensors.accelerator import Accelerator
+from frogzmq.devices.accelerator import Accelerator
 
 pytestmark = pytest.mark.torch
 

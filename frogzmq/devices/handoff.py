@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from frogzmq.backend.tensors.accelerator import is_accelerator
+from frogzmq.devices.accelerator import is_accelerator
 from frogzmq.errors import GroupBroken
 
 POLL_INTERVAL_S = 0.1

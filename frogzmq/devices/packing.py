@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from frogzmq.backend.tensors.accelerator import Accelerator, Event, accelerator_of, is_accelerator
-from frogzmq.backend.tensors.staging import overwrite
+from frogzmq.devices.accelerator import Accelerator, Event, accelerator_of, is_accelerator
+from frogzmq.devices.staging import overwrite
 
 MAX_PACKED_BYTES = 25 << 20  # bounds the additional memory on both sides
 MAX_COPIES_IN_FLIGHT = 2  # with more, the host waits for the oldest, which bounds the pinned memory
