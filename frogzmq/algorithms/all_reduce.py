@@ -22,7 +22,7 @@ from torch import Tensor
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode, row_bytes
 from frogzmq.backend.torch_version import all_gather_single
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.devices.conversion import Bytes, as_bytes
+from frogzmq.devices.conversion import as_bytes
 from frogzmq.devices.packing import host_copies
 from frogzmq.fabric.client.group import GroupHandle
 
@@ -143,7 +143,7 @@ class QuantizedAllReduce:
         ```python
         all_reduce.input.add_(values)
         rows = all_reduce.run(transport, all_reduce.quantize(), dict.fromkeys(range(transport.size), 1.0))
-        decode_into(values, rows, all_reduce.bits)
+        decode_into(values, [rows], all_reduce.bits)
         ```
     """
 
@@ -203,17 +203,20 @@ class QuantizedAllReduce:
 
 
 def share_buffers(
-    group: GroupHandle,
-    buffers: dict[str, Tensor],
-    root: int,
-    post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
-) -> dict[str, Tensor]:
-    """Return host copies of ``buffers``, which hold the values of ``root`` once the operation completes."""
+    group: GroupHandle, buffers: dict[str, Tensor], root: int
+) -> Callable[[], dict[str, Tensor]]:
+    """Start broadcasting the buffers of ``root``. Return a function that waits for their host copies."""
     copies = host_copies(buffers)
     parts = [as_bytes(copy) for copy in copies.values()]
     size = sum(map(len, parts))
     is_root = root == group.rank
-    if size and group.size > 1:
-        descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
-        post(descriptor, np.concatenate(parts) if is_root else None, [] if is_root else parts)
-    return copies
+    if not size or group.size == 1:
+        return lambda: copies
+    descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
+    op = group.post(descriptor, np.concatenate(parts) if is_root else None, [] if is_root else parts)
+
+    def wait() -> dict[str, Tensor]:
+        op.wait()
+        return copies
+
+    return wait

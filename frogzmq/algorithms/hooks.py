@@ -412,7 +412,7 @@ class QuantizedState:
             sent.all_reduce.reduce(transport, sent.wait_for_shards(), weights) for sent in sent_buckets
         ]
         for sent, wait_for_result in zip(sent_buckets, gathers, strict=True):
-            decode_into(sent.buffer, wait_for_result(), self.bits)
+            decode_into(sent.buffer, [wait_for_result()], self.bits)
             sent.future.set_result(sent.buffer)
 
 

@@ -9,7 +9,8 @@ so it gives bitwise identical results on every processor.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import reduce
 
 import torch
 from torch import Tensor
@@ -95,11 +96,12 @@ def decode(rows: Tensor, bits: int) -> Tensor:
     return body.view(torch.int8).float().mul_(scale)
 
 
-def decode_into(flat: Tensor, rows: Tensor, bits: int) -> None:
-    """Dequantize ``rows`` into the 1-D tensor ``flat``, which may have any floating-point dtype.
+def decode_into(flat: Tensor, terms: Sequence[Tensor], bits: int) -> None:
+    """Dequantize and sum encoded rows into the 1-D tensor ``flat``, which may have any floating-point dtype.
 
     If ``flat`` is shorter than the decoded blocks, the extra values are dropped.
     """
-    for block_slice in block_slices(rows):
+    for block_slice in block_slices(terms[0]):
+        total = reduce(torch.add, (decode(rows[block_slice], bits) for rows in terms))
         part = flat[block_slice.start * BLOCK : block_slice.stop * BLOCK]
-        part.copy_(decode(rows[block_slice], bits).view(-1)[: len(part)])
+        part.copy_(total.view(-1)[: len(part)])

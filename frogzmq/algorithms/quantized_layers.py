@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from frogzmq.devices.conversion import host_copy
+from frogzmq.devices.transfers import download
 
 _OPTIONS_KEY = ".quant_state.bitsandbytes__"
 _INT8_KEYS = ("SCB", "weight_format")
@@ -68,7 +68,7 @@ def mean_scale(state: Mapping[str, Tensor], keys: Iterable[str]) -> float | None
     if offset is not None:  # double quantization subtracts the mean
         return float(offset)
     scales = state[f"{options.partition(_OPTIONS_KEY)[0]}.absmax"]
-    return float(host_copy(scales).float().numpy().mean(dtype=np.float64))
+    return float(download(scales).float().numpy().mean(dtype=np.float64))
 
 
 def quantization_keys(model: nn.Module, state: Mapping[str, Any]) -> dict[str, list[str]]:

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from frogzmq.devices.conversion import Bytes, as_bytes, host_copy, is_plain
+from frogzmq.devices.conversion import Bytes, as_bytes, is_plain
+from frogzmq.devices.transfers import download
 from frogzmq.errors import ConfigError, Mismatch
 
 __all__ = ["ReplicaSync", "keep_in_sync"]
@@ -126,7 +127,7 @@ class ReplicaSync:
 
     def _repair(self, batch: list[_Difference]) -> int:
         """Overwrite the differing blocks with those of rank 0, and return their total size."""
-        copies = [host_copy(difference.tensor) for difference in batch]
+        copies = [download(difference.tensor) for difference in batch]
         blocks = [
             data[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
             for difference, data in zip(batch, map(as_bytes, copies), strict=True)
@@ -149,7 +150,7 @@ class ReplicaSync:
         """Report a difference that rounding cannot explain, which the repair would otherwise hide."""
         if self._has_warned or not isinstance(difference.tensor, nn.Parameter):
             return
-        error = (host_copy(difference.tensor) - correct).abs().max().item()
+        error = (download(difference.tensor) - correct).abs().max().item()
         tolerance = max(TOLERANCE, ROUNDING_STEPS * torch.finfo(correct.dtype).eps)
         if not error <= tolerance * correct.abs().max().item():
             self._has_warned = True
@@ -222,7 +223,7 @@ def _digest(data: bytes | memoryview) -> bytes:
 
 def _block_digests(tensor: Tensor) -> bytes:
     tensor = tensor.detach()
-    data: Bytes = as_bytes(tensor if is_plain(tensor) else host_copy(tensor))
+    data: Bytes = as_bytes(tensor if is_plain(tensor) else download(tensor))
     starts = range(0, len(data), BLOCK_BYTES)
     return b"".join(_digest(data[start : start + BLOCK_BYTES].data) for start in starts)
 

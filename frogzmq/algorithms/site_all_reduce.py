@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from fractions import Fraction
-from functools import reduce
 from itertools import accumulate, pairwise
 
 import torch
@@ -24,6 +23,7 @@ from torch import Tensor
 from frogzmq.algorithms.all_reduce import GroupTransport
 from frogzmq.algorithms.quantize import BLOCK, block_count, block_slices, decode, encode
 from frogzmq.devices.conversion import as_bytes
+from frogzmq.devices.transfers import CPU, moved
 from frogzmq.fabric.client.group import GroupHandle
 
 SITE_TAG = 2
@@ -92,7 +92,8 @@ class SiteLayout:
 class SiteAllReduce:
     """Repeatedly sums ``count`` values over all ranks, sending ``bits`` bits per value between sites.
 
-    The quantization errors carry over to other groups and sites. A run that fails leaves them unchanged.
+    The arithmetic runs on the device of the values. The quantization errors stay in host memory between runs,
+    and carry over to other groups and sites. A run that fails leaves them unchanged.
     """
 
     def __init__(self, count: int, bits: int) -> None:
@@ -101,43 +102,43 @@ class SiteAllReduce:
         self._shard = slice(0, 0)  # the shard that this rank summed last
         self._shard_error = self._error[:0]
 
-    def run(self, group: GroupHandle, sites: Sequence[Hashable], values: Tensor) -> None:
-        """Replace the flat ``values`` with their sum over all ranks. ``sites`` must be equal on all ranks."""
+    def run(
+        self, group: GroupHandle, sites: Sequence[Hashable], values: Tensor, factor: float = 1.0
+    ) -> list[Tensor]:
+        """Sum the flat ``values`` times ``factor``, and return the terms for ``decode_into`` in host memory.
+
+        ``sites`` must be equal on all ranks.
+        """
         layout = SiteLayout(sites, len(self._error))
         shard = layout.shards[group.rank] if layout.shards else slice(0, 0)
-        blocks = self._error.clone()
-        blocks.view(-1)[: len(values)].add_(values)
-        if shard == self._shard:
-            shard_sum = self._shard_error.clone()
-        else:  # other ranks now own the previous shard, so its error becomes part of the input
-            blocks[self._shard].add_(self._shard_error)
+        blocks = moved(self._error, values.device).clone()
+        blocks.view(-1)[: len(values)].add_(values, alpha=factor)
+        shard_sum = moved(self._shard_error, values.device).clone()
+        if shard != self._shard:  # other ranks now own the previous shard, so its error joins the input
+            blocks[self._shard].add_(shard_sum)
             shard_sum = torch.zeros_like(blocks[shard])
 
         sections = {rank: blocks[layout.sections[rank]] for rank in layout.members[sites[group.rank]]}
         self._sum_in_site(group, sections)
-        rows = encode(sections[group.rank], self._bits)
+        rows = moved(encode(sections[group.rank], self._bits), CPU)
         if layout.shards:
             self._sum_over_sites(group, layout, rows, shard_sum)
-            terms = [GroupTransport(group).all_gather(encode(shard_sum, self._bits), layout.shards)()]
+            rows = moved(encode(shard_sum, self._bits), CPU)
+            terms = [GroupTransport(group).all_gather(rows, layout.shards)()]
         else:
             terms = self._gather_sections(group, layout, rows)
-        for block_slice in block_slices(blocks):
-            total = reduce(torch.add, (decode(term[block_slice], self._bits) for term in terms))
-            part = values[block_slice.start * BLOCK : block_slice.stop * BLOCK]
-            part.copy_(total.view(-1)[: len(part)])
-        self._error = blocks
-        self._shard = shard
-        self._shard_error = shard_sum
+        self._error, self._shard, self._shard_error = moved(blocks, CPU), shard, moved(shard_sum, CPU)
+        return terms
 
     def _sum_in_site(self, group: GroupHandle, sections: Mapping[int, Tensor]) -> None:
         """Move the values of each section to the rank that sums it, and leave zeros in their place."""
         own = sections[group.rank]
-        outgoing = {rank: section for rank, section in sections.items() if rank != group.rank}
-        incoming = {rank: torch.empty_like(own) for rank in outgoing}
+        outgoing = {rank: moved(section, CPU) for rank, section in sections.items() if rank != group.rank}
+        incoming = {rank: torch.empty_like(own, device="cpu") for rank in outgoing}
         _transfer(group, outgoing, incoming)
-        for rank, section in outgoing.items():
-            own.add_(incoming[rank])
-            section.zero_()
+        for rank in outgoing:
+            own.add_(moved(incoming[rank], own.device))
+            sections[rank].zero_()
 
     def _gather_sections(self, group: GroupHandle, layout: SiteLayout, rows: Tensor) -> list[Tensor]:
         """Send this rank's encoded section to all ranks, and return the encoded sum of each site."""
@@ -158,6 +159,7 @@ class SiteAllReduce:
             for rank in ranks
         }
         _transfer(group, outgoing, incoming)
+        terms = [moved(site_rows, total.device) for site_rows in received.values()]
         for block_slice in block_slices(total):
-            for site_rows in received.values():
+            for site_rows in terms:
                 total[block_slice].add_(decode(site_rows[block_slice], self._bits))

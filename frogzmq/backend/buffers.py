@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import threading
-from collections import deque
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,18 +11,22 @@ from torch import Tensor
 
 from frogzmq.backend.errors import BadTensor, UnsupportedType
 from frogzmq.base.types import DTYPES
-from frogzmq.devices.accelerator import is_accelerator, need_one_thread
+from frogzmq.devices.accelerator import is_accelerator
 from frogzmq.devices.conversion import (
     TORCH_DTYPES,
     Bytes,
     as_bytes,
-    as_carrier_dtype,
     is_plain,
-    read_bytes,
 )
-from frogzmq.devices.staging import OutputStaging
+from frogzmq.devices.staging import Staging
 
-_deferred_write_backs: deque[Callable[[], None]] = deque()
+
+class Buffers(NamedTuple):
+    """What the peer reads and writes for an operation. ``staging`` is None if all its tensors are plain."""
+
+    src: Bytes | None
+    sinks: Sequence[Bytes]
+    staging: Staging | None = None
 
 
 def dtype_name(tensor: Tensor) -> str:
@@ -67,39 +68,28 @@ def may_overlap(output: Tensor, start: int, end: int) -> bool:
     return storage.data_ptr() < end and start < storage.data_ptr() + storage.nbytes()
 
 
-def read_unaliased(tensor: Tensor, outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
-    """Return the tensor's bytes, as a copy if one of ``outputs`` may overlap the tensor.
+def concat_bytes(tensors: Sequence[Tensor], outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
+    """Return the concatenated bytes of plain tensors.
 
-    The copy is needed because an op may start writing its result before it has read all of its input.
-
-    ``safe_address`` is the address in the output to which the op writes this rank's input unchanged, as an
-    all-gather does, or 0 if there is none. A tensor that already starts at that address needs no copy.
+    The result is a view if they are adjacent in memory, as the results of ``chunk`` and ``split`` are. It is
+    a copy if one of ``outputs`` may overlap them, because an op may write its result before it has read all
+    of its input. ``safe_address`` is an exception: an all-gather writes this rank's input there unchanged.
     """
-    data = read_bytes(tensor)
-    start = tensor.data_ptr()
-    if start == safe_address or not is_plain(tensor):
-        return data
-    return data.copy() if any(may_overlap(out, start, start + tensor.nbytes) for out in outputs) else data
-
-
-def concat_bytes(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
-    """Return the concatenated bytes of ``tensors``.
-
-    The result is a view if the tensors are adjacent in memory, as the results of ``chunk`` and ``split`` are,
-    and do not overlap ``output``. Otherwise they are copied into a new array, unless there is only one.
-    """
-    start = tensors[0].data_ptr()  # Use the first tensor, because an empty last tensor would have address 0.
+    first = tensors[0]  # An empty last tensor would have address 0.
+    start = first.data_ptr()
     end = start + sum(tensor.nbytes for tensor in tensors)
-    if _are_adjacent(tensors) and not may_overlap(output, start, end):
-        return read_bytes(tensors[0].detach().as_strided((sum(tensor.numel() for tensor in tensors),), (1,)))
-    pieces = [read_bytes(tensor) for tensor in tensors]
-    return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+    if start == safe_address or not any(may_overlap(output, start, end) for output in outputs):
+        if len(tensors) == 1:
+            return as_bytes(first)
+        if _are_adjacent(tensors):
+            return as_bytes(first.detach().as_strided((sum(tensor.numel() for tensor in tensors),), (1,)))
+    return np.concatenate([as_bytes(tensor) for tensor in tensors])
 
 
 def _are_adjacent(tensors: Sequence[Tensor]) -> bool:
-    """Return whether the tensors are plain, have one dtype, and follow each other in one storage."""
+    """Return whether the tensors have one dtype, and follow each other in one storage."""
     first = tensors[0]
-    if not first.numel() or not all(is_plain(t) and t.dtype == first.dtype for t in tensors):
+    if not first.numel() or not all(t.dtype == first.dtype for t in tensors):
         return False
     storage = first.untyped_storage().data_ptr()
     expected_offset = first.storage_offset()
@@ -165,46 +155,16 @@ def check_output(tensor: Tensor) -> None:
         max_offset += stride * (count - 1)
 
 
-def output_buffers(
-    tensors: Sequence[Tensor], *, keep_contents: bool = False
-) -> tuple[list[Bytes], Callable[[], None] | None]:
-    """Prepare ``tensors`` to receive a result. With ``keep_contents``, the buffers start with their data.
-
-    Returns one byte buffer per tensor, and a function to call once the buffers are filled. That function
-    copies staged results into the tensors that are not plain. It is None if all tensors are plain. Any thread
-    may call it. If the device does not allow that, it leaves the copy to ``run_deferred_write_backs``.
-    """
-    sinks: list[Bytes] = []
-    write_backs: list[Callable[[], None]] = []
-    for tensor in tensors:
-        if is_plain(tensor):
-            sinks.append(as_bytes(tensor))
-            continue
+def buffers_for(
+    inputs: Sequence[Tensor], outputs: Sequence[Tensor], *, in_place: bool = False, safe_address: int = 0
+) -> Buffers:
+    """Return the buffers of an op. With ``in_place``, one staged buffer may serve as input and output."""
+    if all(map(is_plain, inputs)) and all(map(is_plain, outputs)):
+        src = concat_bytes(inputs, outputs, safe_address) if inputs else None
+        return Buffers(src, [as_bytes(tensor) for tensor in outputs])
+    for tensor in outputs:
         check_output(tensor)
-        staging = OutputStaging(as_carrier_dtype(tensor.detach()), keep_contents=keep_contents)
-        write_backs.append(staging.write_back)
-        sinks.append(as_bytes(staging.staged))
-    if not write_backs:
-        return sinks, None
-
-    def finish() -> None:
-        for write_back in write_backs:
-            write_back()
-
-    if not need_one_thread(tensors):
-        return sinks, finish
-    run_deferred_write_backs(tensors)  # bounds the queue if the caller never waits
-    return sinks, partial(_deferred_write_backs.append, finish)
-
-
-def run_deferred_write_backs(outputs: Sequence[Tensor]) -> None:
-    """Copy the results that have reached the host to their devices, if this thread may use those.
-
-    ``outputs`` are the tensors that the caller is dealing with. The main thread also copies the results when
-    it deals with others, so that a barrier completes earlier operations as it does on the CPU.
-    """
-    if _deferred_write_backs and (
-        threading.current_thread() is threading.main_thread() or need_one_thread(outputs)
-    ):
-        while _deferred_write_backs:
-            _deferred_write_backs.popleft()()
+    staging = Staging([*inputs, *outputs])
+    src = staging.add_inputs(inputs) if inputs else None
+    sinks = [staging.add_outputs(outputs, src if in_place else None)] if outputs else []
+    return Buffers(src, sinks, staging)

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn, TypeAlias, TypeVar
 
 import numpy as np
@@ -28,7 +29,7 @@ from torch._C._distributed_c10d import (
 )
 
 from frogzmq.backend import NAME, Duration, caller_local, to_seconds
-from frogzmq.backend.buffers import concat_bytes, dtype_name, output_buffers, premultiplied, read_unaliased
+from frogzmq.backend.buffers import Buffers, buffers_for, check_output, dtype_name, premultiplied
 from frogzmq.backend.errors import (
     BadTensor,
     GroupBroken,
@@ -44,8 +45,10 @@ from frogzmq.backend.work import CompositeWork, FrogWork, GroupWork, count_step
 from frogzmq.base.text import inflect
 from frogzmq.base.types import DTYPES, Descriptor, OpKind, ReduceOp, unsupported_reason
 from frogzmq.devices.accelerator import available_accelerator
-from frogzmq.devices.conversion import Bytes, as_bytes, as_carrier_dtype, is_plain, read_bytes
-from frogzmq.devices.staging import overwrite, wait_for_queued_work
+from frogzmq.devices.conversion import as_bytes, as_carrier_dtype, is_plain, read_bytes
+from frogzmq.devices.staging import Staging
+from frogzmq.devices.streams import wait_for_queued_work
+from frogzmq.devices.transfers import download, overwrite
 from frogzmq.errors import DeadlineExceeded, Mismatch
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.fabric.client.group import GroupHandle
@@ -56,8 +59,6 @@ Tensor: TypeAlias = torch.Tensor
 Tensors: TypeAlias = Sequence[torch.Tensor]
 W = TypeVar("W", bound=GroupWork)
 Timeout: TypeAlias = Duration | None
-OutputBuffers: TypeAlias = tuple[Sequence[Bytes], Callable[[], None] | None]
-"""The return value of ``output_buffers``: the buffers for a result, and an optional write-back function."""
 
 METHOD_ALIASES = {
     "allreduce": ["allreduce_sparse"],
@@ -180,8 +181,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             )
         pairs = [self._prepare_reduction(OpKind.ALL_REDUCE, tensor, opts) for tensor in tensors]
         descriptor = _flattened(pairs[0][0], sum(tensor.numel() for tensor in tensors))
-        src = np.concatenate([read_bytes(contribution) for _, contribution in pairs])
-        return self._post(descriptor, src, list(tensors), opts)
+        buffers = buffers_for([contribution for _, contribution in pairs], tensors, in_place=True)
+        return self._post(descriptor, buffers, list(tensors), opts)
 
     @collective("reduce")
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Timeout = None) -> FrogWork:
@@ -198,9 +199,13 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         root = self._root_of(opts)
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
         if root == self._group.rank:  # The root only sends, so it gets no output buffers.
-            return self._post(descriptor, read_bytes(tensor), [tensor], opts, timeout, ((), None))
-        buffers = output_buffers([tensor], keep_contents=self._group.compares_output(descriptor))
-        return self._post(descriptor, None, [tensor], opts, timeout, buffers)
+            buffers = buffers_for([tensor], [])
+        else:
+            old_contents = (
+                [tensor] if self._group.compares_output(descriptor) and not is_plain(tensor) else []
+            )
+            buffers = buffers_for(old_contents, [tensor], in_place=True)._replace(src=None)
+        return self._post(descriptor, buffers, [tensor], opts, timeout)
 
     # ------------------------------------------------------------------------- gathering
     @collective("all_gather")
@@ -267,9 +272,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor("requires non-empty tensor list")
         for tensor in inputs:
             dtype_name(tensor)  # Raises if the tensor is not supported.
-        src = np.concatenate([read_bytes(tensor) for tensor in inputs])
-        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (len(src),))
-        return self._post(descriptor, src, list(outputs), opts, None, output_buffers(rows))
+        nbytes = sum(tensor.nbytes for tensor in inputs)
+        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (nbytes,))
+        return self._post(descriptor, buffers_for(inputs, rows), list(outputs), opts)
 
     @collective("gather")
     def gather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
@@ -300,8 +305,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         root = self._root_of(opts)
         ins = self._root_tensors(root, inputs, output, "input")
         descriptor = self._describe(OpKind.SCATTER, ReduceOp.NONE, output, root)
-        src = concat_bytes(ins, output) if ins else None
-        return self._post(descriptor, src, [output], opts, timeout)
+        return self._post(descriptor, buffers_for(ins, [output]), [output], opts, timeout)
 
     @collective("reduce_scatter")
     def reduce_scatter(
@@ -328,7 +332,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         descriptor = _flattened(output_descriptor, sum(counts), tuple(counts))
         if output_descriptor.reduce == ReduceOp.PREMUL_SUM:
             ins = [premultiplied(tensor, opts) for tensor in ins]
-        return self._post(descriptor, concat_bytes(ins, output), [output], opts, timeout)
+        return self._post(descriptor, buffers_for(ins, [output]), [output], opts, timeout)
 
     @collective("reduce_scatter_tensor")
     def reduce_scatter_single(
@@ -344,7 +348,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         descriptor, contribution = self._prepare_reduction(OpKind.REDUCE_SCATTER, tensor, opts)
         if tensor.dim() != 1:  # Flatten, because ranks may pass the same data in different shapes.
             descriptor = _flattened(descriptor, expected)
-        return self._post(descriptor, read_unaliased(contribution, [output]), [output], opts, timeout)
+        return self._post(descriptor, buffers_for([contribution], [output]), [output], opts, timeout)
 
     @collective("reduce_scatter_tensor_coalesced")
     def reduce_scatter_single_coalesced(
@@ -396,7 +400,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         descriptor = self._describe(OpKind.ALL_TO_ALL, ReduceOp.NONE, tensor)
         if tensor.dim() != 1:
             descriptor = _flattened(descriptor, tensor.numel())
-        return self._post(descriptor, read_unaliased(tensor, [output]), [output], opts, timeout)
+        return self._post(descriptor, buffers_for([tensor], [output]), [output], opts, timeout)
 
     def _all_to_all_uneven(
         self, outs: list[Tensor], ins: list[Tensor], outputs: list[Tensor], opts: Any
@@ -410,7 +414,6 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         """
         rank = self._group.rank
         size = self._group.size
-        messages = self._group.messages
         for index, tensor in enumerate([*ins, *outs]):
             if tensor.dtype != ins[0].dtype:
                 raise BadTensor(
@@ -421,27 +424,24 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor(
                 f"This rank sends {ins[rank].numel()} elements to itself but expects {outs[rank].numel()}."
             )
-        name = dtype_name(ins[0])
+        dtype_name(ins[0])  # Raises if the tensor is not supported.
         timeout_s = _timeout_of(opts, None)
-        outs = [as_carrier_dtype(tensor.detach()) for tensor in outs]
-        ins = [as_carrier_dtype(t.detach()) for t in ins]
+        others = [r % size for r in range(rank + 1, rank + size)]
+        for r in others:
+            if not is_plain(outs[r]):
+                check_output(outs[r])
         tag = ALL_TO_ALL_TAG_BASE + (self._all_to_all_calls & TAG_COUNTER_MASK)
         self._all_to_all_calls += 1
-        others = [r % size for r in range(rank + 1, rank + size)]
-        recv_buffers = {r: output_buffers([outs[r]]) for r in others}
         output_storages = {out.untyped_storage().data_ptr() for out in outs}
         if any(tensor.untyped_storage().data_ptr() in output_storages for tensor in ins):
             # Incoming blocks must not overwrite inputs that have not been sent yet.
-            ins = [tensor.clone() for tensor in ins]
-        blocks = {r: read_bytes(ins[r]) for r in others}
-        works = []
-        for r, (sinks, finish) in recv_buffers.items():
-            message = messages.receive(r, tag, name, sinks, timeout_s, finish)
-            works.append(FrogWork(message, [outs[r]], "all_to_all"))
-        for r, block in blocks.items():
-            works.append(FrogWork(messages.send(r, tag, name, block, timeout_s), [ins[r]], "all_to_all"))
-        overwrite(outs[rank], ins[rank].view_as(outs[rank]))
-        wait_for_queued_work(outs[rank])
+            ins = [as_carrier_dtype(tensor.detach()).clone().view(tensor.dtype) for tensor in ins]
+        own_output = as_carrier_dtype(outs[rank].detach())
+        overwrite(own_output, as_carrier_dtype(ins[rank].detach()).view_as(own_output))
+        if not others:  # Otherwise the blocks that arrive are written after this one.
+            wait_for_queued_work([own_output.device])
+        works = [self._receive(outs[r], r, tag, timeout_s, "all_to_all") for r in others]
+        works += [self._send(ins[r], r, tag, timeout_s, "all_to_all") for r in others]
         return self._track_work(CompositeWork(works, outputs, "all_to_all"))
 
     # -------------------------------------------------------------------------- barriers
@@ -452,10 +452,12 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             timeout = opts
             opts = None
         timeout_s = _timeout_of(opts, timeout)
+        staging = Staging.for_barrier()
+        finish = staging.write_back if staging else None
         op = self._group.post(
-            _BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_is_synchronous(opts)
+            _BARRIER, None, (), timeout_s=timeout_s, finish=finish, fence=True, waits=_is_synchronous(opts)
         )
-        return FrogWork(op, [], "barrier")
+        return FrogWork(op, [], "barrier", staging=staging)
 
     @collective("monitored_barrier")
     def monitored_barrier(self, timeout: Timeout = None, wait_all_ranks: bool = False, **_: object) -> None:
@@ -514,25 +516,34 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         """Post a send. It completes when the tensor's memory can be reused."""
         tensor = _single_tensor(tensors)
         self._check_message(dst, tag, "destination")
-        message = self._group.messages.send(dst, tag, dtype_name(tensor), read_bytes(tensor))
-        return FrogWork(message, [tensor], "send")
+        return self._send(tensor, dst, tag, None, "send")
 
     @collective("recv")
     def recv(self, tensors: Any, src: int, tag: int = 0) -> FrogWork:
         self._check_message(src, tag, "source")
-        return self._receive(tensors, src, tag)
+        return self._receive(_single_tensor(tensors), src, tag, None, "recv")
 
     @collective("recv_anysource")
     def recv_anysource(self, tensors: Any, tag: int = 0) -> FrogWork:
         self._check_message(0, tag, "source")  # Rank 0 is always valid, so this checks only the tag.
-        return self._receive(tensors, ANY_RANK, tag)
+        return self._receive(_single_tensor(tensors), ANY_RANK, tag, None, "recv")
 
-    def _receive(self, tensors: Any, src: int, tag: int) -> FrogWork:
-        tensor = _single_tensor(tensors)
-        name = dtype_name(tensor)
-        sinks, finish = output_buffers([tensor])
-        message = self._group.messages.receive(src, tag, name, sinks, finish=finish)
-        return FrogWork(message, [tensor], "recv")
+    def _send(self, tensor: Tensor, dst: int, tag: int, timeout_s: float | None, name: str) -> FrogWork:
+        dtype = dtype_name(tensor)
+        src, _, staging = buffers_for([tensor], [])
+        assert src is not None
+        is_ready = staging is None or staging.read_unless_deferred(waits=False)
+        message = self._group.messages.send(dst, tag, dtype, src, timeout_s, is_ready=is_ready)
+        if staging is not None and not is_ready:
+            staging.read_in_background(partial(self._group.mark_ready, message))
+        return FrogWork(message, [tensor], name, staging=staging)
+
+    def _receive(self, tensor: Tensor, src: int, tag: int, timeout_s: float | None, name: str) -> FrogWork:
+        dtype = dtype_name(tensor)
+        _, sinks, staging = buffers_for([], [tensor])
+        finish = staging.write_back if staging else None
+        message = self._group.messages.receive(src, tag, dtype, sinks, timeout_s, finish)
+        return FrogWork(message, [tensor], name, staging=staging)
 
     # --------------------------------------------------------------------- coalescing blocks
     def _start_coalescing(self, device: torch.device) -> None:
@@ -579,41 +590,45 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self, descriptor: Descriptor, tensor: Tensor, outs: list[Tensor], opts: Any, timeout: Timeout = None
     ) -> FrogWork:
         """Post an op with the input ``tensor``. Its result is written to ``outs``, which may be empty."""
-        buffers: OutputBuffers
         if len(outs) == 1 and outs[0] is tensor and is_plain(tensor):
             src = as_bytes(tensor)
-            buffers = (src,), None
+            buffers = Buffers(src, (src,))
+        elif descriptor.reduce != ReduceOp.NONE or not outs:
+            buffers = buffers_for([tensor], outs, in_place=True)
         else:
-            buffers = output_buffers(outs)
-            own_slot_address = 0
             # A gather writes this rank's own bytes to its slot in the output. If the input already is that
             # slot, as it is with FSDP, it does not need to be copied.
-            if len(outs) == 1:
-                own_slot_address = outs[0].data_ptr() + self._group.rank * tensor.nbytes
-            elif outs:
-                own_slot_address = outs[self._group.rank].data_ptr()
-            src = read_unaliased(tensor, outs, own_slot_address)
-        return self._post(descriptor, src, outs or [tensor], opts, timeout, buffers)
+            rank = self._group.rank
+            own_slot = outs[0].data_ptr() + rank * tensor.nbytes if len(outs) == 1 else outs[rank].data_ptr()
+            buffers = buffers_for([tensor], outs, safe_address=own_slot)
+        return self._post(descriptor, buffers, outs or [tensor], opts, timeout)
 
     def _post(
         self,
         descriptor: Descriptor,
-        src: Bytes | None,
+        buffers: Buffers,
         outputs: list[Tensor],
         opts: Any,
         timeout: Timeout = None,
-        buffers: OutputBuffers | None = None,
     ) -> FrogWork:
-        """Post an op and return its ``Work``. The result goes to ``buffers``, or to ``outputs`` if None."""
-        sinks, finish = output_buffers(outputs) if buffers is None else buffers
-        timeout_s = _timeout_of(opts, timeout)
+        """Post an op and return its ``Work``, whose result is ``outputs``."""
+        src, sinks, staging = buffers
         waits = _is_synchronous(opts)
-        reuse = descriptor.kind == OpKind.BROADCAST
+        is_ready = staging is None or staging.read_unless_deferred(waits)
         op = self._group.post(
-            descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits, reuse=reuse
+            descriptor,
+            src,
+            sinks,
+            timeout_s=_timeout_of(opts, timeout),
+            finish=staging.write_back if staging and sinks else None,
+            waits=waits,
+            reuse=descriptor.kind == OpKind.BROADCAST,
+            is_ready=is_ready,
         )
+        if staging is not None and not is_ready:
+            staging.read_in_background(partial(self._group.mark_ready, op))
         count_step(self._group)
-        return self._track_work(FrogWork(op, outputs, _OP_NAMES[descriptor.kind], descriptor.root))
+        return self._track_work(FrogWork(op, outputs, _OP_NAMES[descriptor.kind], descriptor.root, staging))
 
     def _track_work(self, work: W) -> W:
         """Add the work to the open coalescing block, if there is one.
@@ -965,8 +980,8 @@ def all_reduce_sparse(
     if reduce != ReduceOp.SUM:
         raise UnsupportedType(f"Sparse tensors support only SUM, but got {reduce.name}.")
     coalesced = tensor.detach().coalesce()
-    indices = coalesced.indices().cpu().t().contiguous()
-    values = coalesced.values().cpu().contiguous()
+    indices = download(coalesced.indices().t())
+    values = download(coalesced.values())
     dtype_name(values)  # Raises if the dtype is not supported.
     counts = _gather_row_counts(group, tensor, len(values), timeout_s)
     works: list[FrogWork] = []
@@ -990,7 +1005,7 @@ def all_reduce_sparse(
             all_indices.t(), all_values, tensor.shape, device=tensor.device, check_invariants=False
         )
         overwrite(tensor, total.coalesce())
-        wait_for_queued_work(tensor)
+        wait_for_queued_work([tensor.device])
 
     return CompositeWork(works, [tensor], "all_reduce", add)
 

@@ -34,10 +34,10 @@ from torch.distributed import Work
 from torch.utils._pytree import tree_leaves
 
 from frogzmq.backend import Duration, to_seconds
-from frogzmq.backend.buffers import run_deferred_write_backs
 from frogzmq.backend.errors import FrogError, in_nested_backward, profiled_wait, to_torch_error, untraced
 from frogzmq.base.platform import forks
 from frogzmq.devices.accelerator import accelerator_of, need_one_thread
+from frogzmq.devices.staging import Staging, run_deferred_write_backs
 from frogzmq.errors import FrogError as PlainError
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.client.handles import OpHandle
@@ -255,12 +255,14 @@ class FrogWork(GroupWork):
         outputs: Sequence[torch.Tensor],
         name: str,
         root: int = -1,
+        staging: Staging | None = None,
     ) -> None:
         super().__init__()
         self._op = op
         self.outputs = outputs
         self._name = name
         self._root = root
+        self._staging = staging
 
     @profiled_wait
     def wait(self, timeout: Duration | None = None) -> bool:
@@ -270,8 +272,13 @@ class FrogWork(GroupWork):
         negative, the op's own timeout applies.
         """
         seconds = 0.0 if timeout is None else to_seconds(timeout)
+        limit_s = seconds if seconds > 0 else None
         try:
-            self._op.wait(seconds if seconds > 0 else None)
+            if self._staging is not None:
+                self._staging.wait_for_inputs(limit_s or self.timeout.total_seconds())
+            self._op.wait(limit_s)
+            if self._staging is not None:
+                self._staging.wait_for_outputs(limit_s or self.timeout.total_seconds())
         except PlainError as error:
             raise to_torch_error(error) from None
         run_deferred_write_backs(self.outputs)
@@ -283,10 +290,10 @@ class FrogWork(GroupWork):
         return timedelta(seconds=op.timeout_s)
 
     def is_over(self) -> bool:
-        return self._op.done
+        return self._op.done and not (self._staging and self._staging.is_writing)
 
     def is_completed(self) -> bool:
-        is_done = self._op.is_done()
+        is_done = self._op.is_done() and self.is_over()
         run_deferred_write_backs(self.outputs)
         return is_done
 
@@ -296,6 +303,11 @@ class FrogWork(GroupWork):
     def exception(self) -> FrogError | None:
         error = self._op.error if self._op.done else None
         return None if error is None else to_torch_error(error)
+
+    def _finish(self) -> list[torch.Tensor]:
+        if self._staging is not None:
+            self.wait()
+        return super()._finish()
 
     def get_future(self) -> FrogFuture:
         by_ddp = queue_wait_if_called_by_ddp(self)
@@ -307,13 +319,13 @@ class FrogWork(GroupWork):
             waits_later = by_ddp and torch._C._current_autograd_node() is not None
             if need_one_thread(self.outputs):
                 self._complete_in_calling_thread(future, after_backward=waits_later)
-            elif by_ddp and not isinstance(self._op, MessageHandle):
+            elif by_ddp and self._staging is None and not isinstance(self._op, MessageHandle):
                 # DDP's future is held only by C++, so it has no callbacks that could block. It can therefore
                 # be completed directly, without the thread pool.
                 self._op.add_done_callback(lambda _: future.complete_with(self._finish), waited=waits_later)
             else:
                 self._op.add_done_callback(
-                    lambda _: completer.submit(lambda: future.complete_with(self._finish))
+                    lambda _: completer.submit(lambda: future.complete_with(self._finish)), waited=waits_later
                 )
         return self._future
 

@@ -36,7 +36,8 @@ class Event:
 
     def synchronize(self) -> None:
         with self._select():
-            self._event.synchronize()
+            if not self._event.query():
+                self._event.synchronize()
 
     def block(self, stream: torch.Stream) -> None:
         """Make the work that is queued on ``stream`` from now on wait for this event."""
@@ -60,7 +61,7 @@ class Accelerator:
         if self.device.type == "mps":  # It has one stream, and some releases pretend to pin memory.
             return False
         try:
-            self.empty_pinned((1,), torch.uint8)
+            self.empty_pinned(1)
             self.record_event().block(self.to_host_stream)
         except (RuntimeError, ValueError):
             return False
@@ -124,10 +125,16 @@ class Accelerator:
             return nullcontext()
         return torch.accelerator.device_index(self.device.index)
 
-    def empty_pinned(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+    def empty_pinned(self, nbytes: int) -> Tensor:
         """Allocate page-locked host memory, which the device can copy to and from in the background."""
         with self.select():
-            return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
+            return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+
+    def is_capturing(self) -> bool:
+        """Return whether this thread's current stream is recording a graph instead of running its work."""
+        module = torch.get_device_module(self.device)
+        with self.select():
+            return hasattr(module, "is_current_stream_capturing") and module.is_current_stream_capturing()
 
     def current_stream(self) -> torch.Stream:
         return torch.accelerator.current_stream(self.device)
@@ -135,6 +142,9 @@ class Accelerator:
     def record_event(self) -> Event:
         """Return an event that completes after the work queued so far on this thread's current stream."""
         return Event(self, self.current_stream())
+
+    def wait_for_current_stream(self) -> None:
+        self.record_event().synchronize()
 
     def side_stream(self) -> torch.Stream:
         """Return a stream from torch's pool. It can run in parallel with the default stream."""

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.base.types import DTYPES, DType
-from frogzmq.devices.staging import HostTransfer
+from frogzmq.devices.transfers import download
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 """A tensor's elements in logical (row-major) order. Strides are ignored, since they may differ by rank."""
@@ -61,20 +61,10 @@ def as_bytes(plain: Tensor) -> Bytes:
 
 def read_bytes(tensor: Tensor) -> Bytes:
     """Return the tensor's elements as bytes: a view if the tensor is plain, and a copy otherwise."""
-    if is_plain(tensor):
-        return as_bytes(tensor)
-    tensor = as_carrier_dtype(tensor.detach())
-    if not tensor.is_cpu:
-        return as_bytes(HostTransfer(tensor).wait())
-    return as_bytes(tensor.resolve_conj().resolve_neg().contiguous())
+    return as_bytes(tensor if is_plain(tensor) else download(as_carrier_dtype(tensor.detach())))
 
 
 def as_carrier_dtype(tensor: Tensor) -> Tensor:
     """View a tensor with an opaque dtype as integers of the same size. Other tensors are returned as is."""
     carrier = _CARRIER_DTYPES.get(tensor.dtype)
     return tensor if carrier is None else tensor.view(carrier)
-
-
-def host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a contiguous copy of ``tensor`` in host memory. The copy follows the current stream."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())

@@ -9,7 +9,8 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from frogzmq.devices.conversion import Bytes, as_bytes, host_copy, is_plain
+from frogzmq.devices.conversion import Bytes, as_bytes, is_plain
+from frogzmq.devices.transfers import download
 
 PIECE_BYTES = 4 << 20  # of a tensor that is on a GPU or not contiguous
 DIGEST_BYTES = 16
@@ -17,11 +18,11 @@ DIGEST_BYTES = 16
 
 def _pieces(tensor: Tensor) -> Iterator[Bytes]:
     if type(tensor) is not Tensor:  # a subclass may have no memory of its own, and may not support slicing
-        yield as_bytes(host_copy(tensor))
+        yield as_bytes(download(tensor))
     elif is_plain(tensor):
         yield as_bytes(tensor)
     elif tensor.nbytes <= PIECE_BYTES:
-        yield as_bytes(host_copy(tensor))
+        yield as_bytes(download(tensor))
     else:
         rows = PIECE_BYTES * len(tensor) // tensor.nbytes
         for part in torch.split(tensor, rows) if rows else tensor.unbind():

@@ -1,4 +1,4 @@
-"""Moves many small tensors between a device and the host in a few large copies.
+"""Handles many small tensors in a few large copies and kernels.
 
 A copy or a synchronization costs about as much for a small tensor as for a large one, and a model can have
 hundreds of small ones. Copies within a device are cheap, because the host does not wait for them.
@@ -6,7 +6,7 @@ hundreds of small ones. Copies within a device are cheap, because the host does 
 
 from __future__ import annotations
 
-from collections import deque
+import cmath
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -14,23 +14,24 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from frogzmq.devices.accelerator import Accelerator, Event, accelerator_of, is_accelerator
-from frogzmq.devices.staging import overwrite
+from frogzmq.devices.transfers import moved, overwrite, upload
 
 MAX_PACKED_BYTES = 25 << 20  # bounds the additional memory on both sides
-MAX_COPIES_IN_FLIGHT = 2  # with more, the host waits for the oldest, which bounds the pinned memory
 
 Key = TypeVar("Key")
 Pair = tuple[Tensor, Tensor]  # a target and its source
 
 
-def pack(tensors: Sequence[Tensor]) -> Tensor:
-    """Return the elements of tensors with one device and dtype as a flat tensor. It may be a view."""
-    parts = [tensor.detach().reshape(-1) for tensor in tensors]
-    if len(parts) == 1:
-        return parts[0]
-    flat = parts[0].new_empty(sum(map(len, parts)))
-    return torch.cat(parts, out=flat)  # without `out`, autocast would apply
+def pack(tensors: Sequence[Tensor], device: torch.device) -> Tensor:
+    """Return the elements of tensors with one dtype as a new flat tensor on ``device``."""
+    size, dtype = sum(map(Tensor.numel, tensors)), tensors[0].dtype
+    origins = {tensor.device for tensor in tensors}
+    if all(tensor.is_cpu for tensor in tensors) and device not in origins:
+        return upload(tensors, torch.empty(size, dtype=dtype, device=device))
+    where = origins.pop() if len(origins) == 1 else device
+    parts = [moved(tensor.detach(), where).reshape(-1) for tensor in tensors]
+    flat = torch.empty(size, dtype=dtype, device=where)
+    return moved(torch.cat(parts, out=flat), device)  # without `out`, autocast would apply
 
 
 def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
@@ -39,86 +40,77 @@ def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
-def bounded_groups(tensors: Sequence[Tensor]) -> Iterator[tuple[slice, list[Tensor]]]:
-    """Cut tensors of one dtype into groups of flat parts with at most ``MAX_PACKED_BYTES``.
-
-    Each group comes with its position in ``pack(tensors)``.
-    """
-    limit = max(MAX_PACKED_BYTES // tensors[0].itemsize, 1)
-    group: list[Tensor] = []
-    start = end = 0
-    for tensor in tensors:
-        flat = tensor.flatten()
-        for part in torch.split(flat, limit) if len(flat) > limit else [flat]:
-            if end + len(part) - start > limit:
-                yield slice(start, end), group
-                group, start = [], end
-            group.append(part)
-            end += len(part)
-    if end > start:
-        yield slice(start, end), group
-
-
-def _is_ordinary(tensor: Tensor) -> bool:
+def is_ordinary(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and not is_traceable_wrapper_subclass(tensor)
 
 
-def _upload(sources: Sequence[Tensor], accelerator: Accelerator, in_flight: deque[Event]) -> Tensor:
-    """Pack host tensors into a new tensor on the device, without waiting for the latest copies."""
-    size, dtype = sum(source.numel() for source in sources), sources[0].dtype
-    flat = torch.empty(size, dtype=dtype, device=accelerator.device)
-    for span, parts in bounded_groups([source.detach() for source in sources]):
-        # torch reuses pinned memory only after the copies from it are done.
-        pinned = accelerator.empty_pinned((span.stop - span.start,), dtype)
-        flat[span].copy_(torch.cat(parts, out=pinned), non_blocking=True)
-        in_flight.append(accelerator.record_event())
-        if len(in_flight) > MAX_COPIES_IN_FLIGHT and not (oldest := in_flight.popleft()).query():
-            oldest.synchronize()
-    return flat
+def _move_sources(targets: list[Tensor], sources: list[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+    if sources[0].device == targets[0].device:
+        return targets, sources
+    if len(sources) == 1:
+        return targets, [moved(sources[0], targets[0].device)]
+    return targets, unpack(pack(sources, targets[0].device), sources)
 
 
-def _move_sources(pairs: list[Pair], in_flight: deque[Event]) -> Iterator[Pair]:
-    targets, sources = zip(*pairs, strict=True)
-    device = targets[0].device
-    if sources[0].is_cpu and is_accelerator(device) and accelerator_of(device).is_asynchronous:
-        flat = _upload(sources, accelerator_of(device), in_flight)
-    else:
-        flat = pack(sources).to(device)
-    return zip(targets, unpack(flat, sources), strict=True)
+def _moved_groups(pairs: Iterable[Pair]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
+    """Yield targets and their sources, in groups with one device. The sources keep their dtype."""
+    waiting: dict[object, tuple[list[Tensor], list[Tensor], int]] = {}  # the next group, and its size
+    for target, source in pairs:
+        if not is_ordinary(source):
+            yield [target], [source.to(target.device)]
+            continue
+        key = target.device, source.device, source.dtype
+        targets, sources, size = waiting.get(key, ([], [], 0))
+        if targets and size + source.nbytes > MAX_PACKED_BYTES:
+            yield _move_sources(targets, sources)
+            targets, sources, size = [], [], 0
+        targets.append(target)
+        sources.append(source)
+        waiting[key] = targets, sources, size + source.nbytes
+    for targets, sources, _ in waiting.values():
+        yield _move_sources(targets, sources)
 
 
 def with_moved_sources(pairs: Iterable[Pair]) -> Iterator[Pair]:
-    """Yield the pairs in any order, each with its source on its target's device, for the current stream.
-
-    The source keeps its dtype, because MPS reads the wrong part of a view if it converts it on the way to the
-    host (pytorch/pytorch#194344).
-    """
-    waiting: dict[object, tuple[list[Pair], int]] = {}  # the pairs of the next copy, and their size
-    uploads: deque[Event] = deque()
-    for target, source in pairs:
-        if source.device == target.device:
-            yield target, source
-        elif not _is_ordinary(source):
-            yield target, source.to(target.device)
-        else:
-            key = target.device, source.device, source.dtype
-            group, size = waiting.get(key, ([], 0))
-            if group and size + source.nbytes > MAX_PACKED_BYTES:
-                yield from _move_sources(group, uploads)
-                group, size = [], 0
-            group.append((target, source))
-            waiting[key] = group, size + source.nbytes
-    for group, _ in waiting.values():
-        yield from _move_sources(group, uploads)
+    """Yield the pairs in any order, each with its source on its target's device, for the current stream."""
+    for targets, sources in _moved_groups(pairs):
+        yield from zip(targets, sources, strict=True)
 
 
 def copy_all(pairs: Iterable[Pair], factor: float = 1.0) -> None:
     """Overwrite each target with its source times ``factor``. The copies follow the current streams."""
-    for target, source in with_moved_sources(pairs):
-        overwrite(target, source)
-        if factor != 1:
-            target.mul_(factor)
-        del source  # which keeps its whole group's memory, while the next group is being moved
+    for targets, sources in _moved_groups(pairs):
+        # A CPU multiplies each target while it is in the cache.
+        if (targets[0].is_cpu and factor != 1) or any(map(Tensor.is_inference, targets)):
+            for target, source in zip(targets, sources, strict=True):
+                overwrite(target, source)
+                multiply_all([target], factor)
+        else:
+            with torch.no_grad():
+                torch._foreach_copy_(targets, sources)
+            multiply_all(targets, factor)
+        del sources  # which keep their memory while the next group is being moved
+
+
+def multiply_all(tensors: list[Tensor], factor: float) -> None:
+    if tensors and factor != 1:
+        torch._foreach_mul_(tensors, factor)
+
+
+def are_finite(tensors: Iterable[Tensor]) -> bool:
+    """Return whether tensors on any devices are free of NaN and infinity. This waits for the devices."""
+    groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+    for tensor in tensors:
+        groups.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+    # A sum is much faster than `isfinite`, and overflows only for values that would ruin a model.
+    sums: dict[torch.device, list[Tensor]] = {}
+    for (device, dtype), group in groups.items():
+        wide = torch.float32 if dtype == torch.float16 else None
+        if len(group) == 1 or device.type == "cpu":
+            sums.setdefault(device, []).extend(tensor.sum(dtype=wide) for tensor in group)
+        else:
+            sums.setdefault(device, []).extend(torch._foreach_norm(group, 1, dtype=wide))
+    return all(cmath.isfinite(torch.stack(parts).sum().item()) for parts in sums.values())
 
 
 def host_copies(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:

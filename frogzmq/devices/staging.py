@@ -1,178 +1,155 @@
-"""Copies tensors between an accelerator and host memory, in the right order with the caller's kernels.
+"""Host buffers that stand in for the tensors of a collective, if those are not plain (see ``conversion``).
 
-Copies use pinned memory and a side stream, so they run in parallel with kernels that are queued later. On a
-device that lacks those, such as MPS, a copy blocks until it and all earlier kernels are done.
-
-Host tensors are always allocated with ``device="cpu"``, because the script may have changed the default.
+Two threads copy them, one for each direction, so that neither the caller nor the thread that reads the peer's
+socket waits for a device. On a device that allows only one thread, such as MPS, the caller copies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from functools import cache
 
 import torch
 from torch import Tensor
 
-from frogzmq.devices.accelerator import Event, accelerator_of
+from frogzmq.base.background import BackgroundThread
+from frogzmq.devices.accelerator import need_one_thread
+from frogzmq.devices.conversion import Bytes, as_bytes, as_carrier_dtype
+from frogzmq.devices.streams import QueuedWork, current_streams
+from frogzmq.devices.transfers import CPU, download, overwrite, pinned_buffer, upload
+from frogzmq.errors import DeadlineExceeded, FrogError
+
+_deferred_write_backs: deque[Callable[[], None]] = deque()
 
 
-def overwrite(target: Tensor, source: Tensor, *, non_blocking: bool = False) -> None:
-    """Copy ``source`` into ``target``, regardless of this thread's grad mode and inference mode."""
-    if target.is_inference():
-        with torch.inference_mode():
-            target.copy_(source, non_blocking=non_blocking)
-    elif target.requires_grad or source.requires_grad:
-        with torch.no_grad():
-            target.copy_(source, non_blocking=non_blocking)
-    else:
-        target.copy_(source, non_blocking=non_blocking)
+@cache
+def _copier(direction: str) -> BackgroundThread:
+    return BackgroundThread(f"frogzmq-{direction}")
 
 
-def mark_queued_work(tensor: Tensor) -> Event | None:
-    """Return an event after the kernels on the current stream, or None if the tensor's device has none."""
-    if tensor.is_cpu:
-        return None
-    accelerator = accelerator_of(tensor.device)
-    return accelerator.record_event() if accelerator.is_asynchronous else None
+def _views(buffer: Bytes, tensors: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    """Pair the tensors with consecutive parts of ``buffer``."""
+    pairs = []
+    for tensor in (as_carrier_dtype(tensor.detach()) for tensor in tensors if tensor.numel()):
+        part = torch.frombuffer(buffer[: tensor.nbytes], dtype=tensor.dtype)
+        pairs.append((tensor, part.view(tensor.shape)))
+        buffer = buffer[tensor.nbytes :]
+    return pairs
 
 
-def wait_for_queued_work(tensor: Tensor) -> None:
-    """Wait for the kernels on the current stream of the tensor's device, so that any stream may use it."""
-    event = mark_queued_work(tensor)
-    if event is not None:
-        event.synchronize()
-    elif not tensor.is_cpu:
-        accelerator_of(tensor.device).synchronize()
+class Staging:
+    """The host buffers of one operation. Their copies follow the kernels that have been queued so far."""
 
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), CPU)
+        streams = current_streams(tensor.device for tensor in tensors)
+        self._queued = QueuedWork(streams)
+        self._needs_caller = need_one_thread(tensors)
+        self._allows_threads = (bool(streams) or not tensors) and not self._needs_caller
+        self._inputs: list[tuple[Tensor, Tensor]] = []  # each with its part of a buffer
+        self._outputs: list[tuple[Tensor, Tensor]] = []
+        self._reading: list[Future[None]] = []
+        self._writing: Future[None] | None = None
+        run_deferred_write_backs(tensors)  # bounds the queue if the caller never waits
 
-class ProducerStreams:
-    """The streams that have computed some tensors, so that one stream can use all of those."""
+    @classmethod
+    def for_barrier(cls) -> Staging | None:
+        """Return a staging that is done once the earlier results are on their devices, if that needs one."""
+        return cls([]) if _copier.cache_info().currsize else None
 
-    def __init__(self) -> None:
-        self._streams: dict[torch.device, list[torch.Stream]] = {}
+    def _allocate(self, tensors: Sequence[Tensor]) -> Bytes:
+        nbytes = sum(tensor.nbytes for tensor in tensors)
+        pinned = pinned_buffer(self._device, nbytes, torch.uint8)
+        return as_bytes(torch.empty(nbytes, dtype=torch.uint8, device="cpu") if pinned is None else pinned)
 
-    def add(self, tensor: Tensor) -> None:
-        """Record that ``tensor`` is being computed on the current stream."""
-        if not tensor.is_cpu and (accelerator := accelerator_of(tensor.device)).is_asynchronous:
-            streams = self._streams.setdefault(tensor.device, [])
-            if (stream := accelerator.current_stream()) not in streams:
-                streams.append(stream)
+    def add_inputs(self, tensors: Sequence[Tensor]) -> Bytes:
+        """Return the buffer into which the tensors will be read, one after the other."""
+        buffer = self._allocate(tensors)
+        self._inputs += _views(buffer, tensors)
+        return buffer
 
-    @contextmanager
-    def on_copy_stream(self, device: torch.device) -> Iterator[None]:
-        """Queue kernels on the stream that copies to the host, after the producers' work so far."""
-        accelerator = accelerator_of(device)
-        if not accelerator.is_asynchronous:
-            yield
-            return
-        for stream in self._streams[device]:
-            Event(accelerator, stream).block(accelerator.to_host_stream)
-        with accelerator.use_stream(accelerator.to_host_stream):
-            yield
+    def add_outputs(self, tensors: Sequence[Tensor], buffer: Bytes | None = None) -> Bytes:
+        """Return the buffer that ``write_back`` distributes to the tensors. It may be that of the inputs."""
+        buffer = self._allocate(tensors) if buffer is None else buffer
+        self._outputs += _views(buffer, tensors)
+        return buffer
 
-    def are_idle(self) -> bool:
-        return all(
-            Event(accelerator_of(device), stream).query()
-            for device, streams in self._streams.items()
-            for stream in streams
-        )
+    def read_unless_deferred(self, waits: bool) -> bool:
+        """Read the inputs now, or return False to leave them to ``read_in_background``.
 
+        ``waits`` says that the caller will wait for the operation right away.
+        """
+        if self._inputs and self._allows_threads and not waits:
+            return False
+        self._read()
+        return True
 
-def _empty_on_host(like: Tensor) -> Tensor:
-    if not like.is_cpu and (accelerator := accelerator_of(like.device)).is_asynchronous:
-        return accelerator.empty_pinned(like.shape, like.dtype)
-    return torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    def _read(self) -> None:
+        inputs, self._inputs = self._inputs, []
+        for tensor, part in inputs:
+            download(tensor, part)
 
+    def read_in_background(self, then: Callable[[FrogError | None], None]) -> None:
+        """Start reading the inputs. ``then`` is called afterward, with the error if that has failed."""
 
-def _start_copy(target: Tensor, source: Tensor, device: torch.device, after: Event | None) -> Event | None:
-    """Copy once ``after`` has completed. Return an event that follows the copy, or None if it is done."""
-    accelerator = accelerator_of(device)
-    if after is None:
-        overwrite(target, source)
-        return None
-    stream = accelerator.to_host_stream if target.is_cpu else accelerator.to_device_stream
-    after.block(stream)
-    with accelerator.use_stream(stream):
-        overwrite(target, source, non_blocking=True)
-        return accelerator.record_event()
+        def read() -> None:
+            try:
+                with self._queued.followed(to_host=True):
+                    self._read()
+            except Exception as error:
+                then(FrogError(f"Failed to copy a collective's input from {self._device}: {error}"))
+            else:
+                then(None)
 
-
-class HostTransfer:
-    """A copy of an accelerator's tensor to contiguous host memory, which may still be in flight.
-
-    The copy follows the work on the current stream. Do not modify the tensor before ``wait`` has returned.
-    ``is_from_copy_stream`` says that it was allocated within ``ProducerStreams.on_copy_stream``.
-    """
-
-    def __init__(self, tensor: Tensor, *, is_from_copy_stream: bool = False) -> None:
-        # Resolve these on the device. `copy_` would do it on the host, without waiting for the transfer.
-        tensor = tensor.detach().resolve_conj().resolve_neg()
-        # The allocator must not give its memory to another stream's kernels while the copy reads it.
-        self._source = None if is_from_copy_stream else tensor
-        self._staged = _empty_on_host(tensor)
-        self._done = _start_copy(self._staged, tensor, tensor.device, mark_queued_work(tensor))
-
-    def is_done(self) -> bool:
-        return self._done is None or self._done.query()
-
-    def wait(self) -> Tensor:
-        """Wait for the copy and return it."""
-        if self._done is not None:
-            self._done.synchronize()
-        return self._staged
-
-
-class DeviceTransfer:
-    """A copy of host tensors to new tensors on an asynchronous accelerator, which another thread carries out.
-
-    Create it in the thread that will use the tensors. They then belong to that thread's stream, so the
-    allocator does not reuse their memory while its kernels read them.
-    """
-
-    def __init__(self, layouts: Sequence[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
-        self._device = device
-        with torch.inference_mode(False):
-            self._targets = [torch.empty(shape, dtype=dtype, device=device) for shape, dtype in layouts]
-        self._is_free = accelerator_of(device).record_event()
-
-    def wait_for_memory(self) -> None:
-        """Wait for the kernels that may still use the new tensors' memory. ``run`` does not require this."""
-        self._is_free.synchronize()
-
-    def run(self, sources: Sequence[Tensor]) -> list[Tensor]:
-        """Copy the tensors and wait, so that any stream may use the results."""
-        staged = []  # each must live until its copy is done
-        done = None
-        try:
-            for target, source in zip(self._targets, sources, strict=True):
-                staged.append(_empty_on_host(target).copy_(source))
-                done = _start_copy(target, staged[-1], self._device, self._is_free)
-        finally:
-            if done is not None:
-                done.synchronize()
-        return self._targets
-
-
-class OutputStaging:
-    """A contiguous host buffer (``staged``) that receives the result for a tensor that is not plain."""
-
-    def __init__(self, tensor: Tensor, *, keep_contents: bool = False) -> None:
-        self._tensor = tensor
-        # Kernels that the caller has already queued may still use the tensor's old contents.
-        self._caller_event = mark_queued_work(tensor)
-        if keep_contents and not tensor.is_cpu:
-            self.staged = HostTransfer(tensor).wait()
-            return
-        self.staged = _empty_on_host(tensor)
-        if keep_contents:
-            overwrite(self.staged, tensor)
+        self._reading.append(_copier("download").submit(read))
 
     def write_back(self) -> None:
-        """Copy the result to the tensor and wait, so that any stream may use it."""
-        if self._tensor.is_cpu:
-            overwrite(self._tensor, self.staged)
+        """Start copying the result to the outputs. Any thread may call this, and none waits for a device."""
+        if self._allows_threads:
+            self._writing = _copier("upload").submit(self._write)
+        elif self._needs_caller:
+            _deferred_write_backs.append(self._write)
+        else:
+            self._write()
+
+    def _write(self) -> None:
+        outputs, self._outputs = self._outputs, []
+        with self._queued.followed(to_host=False):  # earlier kernels may still use the old contents
+            for tensor, part in outputs:
+                if tensor.is_cpu:
+                    overwrite(tensor, part)
+                else:
+                    upload([part], tensor)
+
+    def wait_for_inputs(self, timeout_s: float) -> None:
+        """Wait for ``read_in_background``. The operation itself reports a failure or a timeout."""
+        wait(self._reading, timeout_s)
+
+    @property
+    def is_writing(self) -> bool:
+        return self._writing is not None and not self._writing.done()
+
+    def wait_for_outputs(self, timeout_s: float) -> None:
+        """Wait for ``write_back``, so that any stream may use the outputs."""
+        if self._writing is None:
             return
-        done = _start_copy(self._tensor, self.staged, self._tensor.device, self._caller_event)
-        if done is not None:
-            done.synchronize()
+        if not wait([self._writing], timeout_s).done:
+            raise DeadlineExceeded(f"Timed out after {timeout_s:g} s while waiting for {self._device}.")
+        if error := self._writing.exception():
+            raise FrogError(f"Failed to copy a collective's result to {self._device}: {error}")
+
+
+def run_deferred_write_backs(outputs: Sequence[Tensor]) -> None:
+    """Copy the results that have reached the host to their devices, if this thread may use those.
+
+    ``outputs`` are the tensors that the caller is dealing with. The main thread also copies the results when
+    it deals with others, so that a barrier completes earlier operations as it does on the CPU.
+    """
+    if _deferred_write_backs and (
+        threading.current_thread() is threading.main_thread() or need_one_thread(outputs)
+    ):
+        while _deferred_write_backs:
+            _deferred_write_backs.popleft()()

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.devices.digests import sample_values
+from frogzmq.devices.transfers import CPU, moved
 from frogzmq.errors import ConfigError
 from frogzmq.team.state.layout import persistent_buffers
 
@@ -23,7 +24,7 @@ def sample_state(module: nn.Module) -> bytes:
     persistent = persistent_buffers(module).values()
     buffers = [buffer.tensor for buffer in persistent if not hasattr(buffer.module, "track_running_stats")]
     values = [
-        sample_values(tensor, SAMPLED_VALUES).cpu().double()
+        moved(sample_values(tensor, SAMPLED_VALUES), CPU).double()
         for tensor in (*module.parameters(), *buffers)
         if type(tensor) in (Tensor, nn.Parameter) and tensor.is_floating_point() and not tensor.is_meta
     ]

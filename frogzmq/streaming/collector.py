@@ -13,8 +13,9 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from frogzmq.base.platform.processes import trim_heap
-from frogzmq.devices.conversion import host_copy, is_plain
+from frogzmq.devices.conversion import is_plain
 from frogzmq.devices.digests import tensor_digest
+from frogzmq.devices.transfers import download
 from frogzmq.streaming.blocks import find_callers
 from frogzmq.streaming.checkpoint import SafetensorsCheckpoint
 from frogzmq.streaming.files import OffloadFile, Region
@@ -97,7 +98,7 @@ class Collector:
     def _adopt(self, name: str, index: int, tensor: Tensor) -> Recipe:
         stream = self._stream
         block = stream.blocks[index]
-        values = tensor.detach() if is_plain(tensor) else host_copy(tensor)
+        values = tensor.detach() if is_plain(tensor) else download(tensor)
         source: Region | Tensor = values
         if block.tier is Tier.DISK:
             source = self._checkpoint.locate(values) or self._offload.append(values)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.base.text import list_some
+from frogzmq.devices.transfers import CPU, moved
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.tensor import StreamedTensor, digest_of
 
@@ -50,7 +51,7 @@ def restore_streamed(state: MutableMapping[str, Any], own: Mapping[str, Any]) ->
         ConfigError: If the model has other weights than the one that was saved.
     """
     keys = [key for key, value in state.items() if key in own and _is_reference(value)]
-    if different := [key for key in keys if not _reference_to(own[key]).equal(state[key].cpu())]:
+    if different := [key for key in keys if not _reference_to(own[key]).equal(moved(state[key], CPU))]:
         raise ConfigError(
             "Cannot load the checkpoint: it was trained with a different base model. The frozen weight "
             f"{list_some(different, 1)} differs, and its values were not saved, because it was streamed. "

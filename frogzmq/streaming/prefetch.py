@@ -15,7 +15,8 @@ from torch import Tensor
 from frogzmq.base.background import BackgroundThread
 from frogzmq.base.platform import forks
 from frogzmq.devices.accelerator import accelerator_of
-from frogzmq.devices.staging import DeviceTransfer
+from frogzmq.devices.streams import QueuedWork, current_streams
+from frogzmq.devices.transfers import upload
 from frogzmq.streaming.buffers import BufferPool
 from frogzmq.streaming.files import Region
 from frogzmq.streaming.placement import DEVICE_BUFFER_BLOCKS, Tier
@@ -108,8 +109,14 @@ class Prefetcher:
             )
         if self._uploader is None:
             return on_host
-        transfer = DeviceTransfer([(weight.shape, weight.dtype) for weight in block.weights], self._device)
-        return self._uploader.submit(self._upload, transfer, on_host)
+        # The tensors belong to this thread's stream, so their memory is not reused while its kernels read it.
+        with torch.inference_mode(False):
+            targets = {
+                weight: torch.empty(weight.shape, dtype=weight.dtype, device=self._device)
+                for weight in block.weights
+            }
+        queued = QueuedWork(current_streams([self._device]))
+        return self._uploader.submit(self._upload, on_host, targets, queued)
 
     def _read(self, block: Block) -> Values:
         started = time.perf_counter()
@@ -122,13 +129,15 @@ class Prefetcher:
         self.read_s += time.perf_counter() - started
         return values
 
-    def _upload(self, transfer: DeviceTransfer, on_host: Future[Values]) -> Values:
+    def _upload(self, on_host: Future[Values], targets: Values, queued: QueuedWork) -> Values:
         values = on_host.result()
-        transfer.wait_for_memory()
+        queued.wait()  # those kernels may still use the targets' memory, which is not the bus's time
         started = time.perf_counter()
-        uploaded = transfer.run(list(values.values()))
+        with queued.followed(to_host=False):
+            for weight, target in targets.items():
+                upload([values[weight]], target)
         self.upload_s += time.perf_counter() - started
-        return dict(zip(values, uploaded, strict=True))
+        return targets
 
 
 def _keep_only(futures: dict[Block, Future[Values]], wanted: Sequence[Block]) -> None:

@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from frogzmq.backend.errors import untraced
 from frogzmq.base.compat import Self
 from frogzmq.devices.digests import tensor_digest
+from frogzmq.devices.transfers import moved
 from frogzmq.errors import ConfigError
 from frogzmq.streaming.prefetch import Weight
 from frogzmq.streaming.refusals import SAVE_ADVICE, address_error, write_error
@@ -59,9 +60,7 @@ class Recipe:
 
     def compute(self) -> Tensor:
         """Return the values, which may share memory with the stream's buffer."""
-        tensor = self.stream.values(self.weight)
-        if tensor.device != self.device:
-            tensor = tensor.to(self.device)
+        tensor = moved(self.stream.values(self.weight), self.device)
         for step in self.steps:
             tensor = step.apply(tensor)
         return tensor

@@ -9,6 +9,7 @@ from itertools import islice
 import torch
 from torch import Tensor, nn
 
+from frogzmq.devices.packing import multiply_all
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import LossForm, Weighting
 from frogzmq.team.losses import Reading
@@ -16,11 +17,8 @@ from frogzmq.team.schedule import Spans, count, union
 
 
 def scale_gradients(model: nn.Module, factor: float) -> None:
-    if factor == 1:
-        return
-    for parameter in model.parameters():
-        if parameter.grad is not None:
-            parameter.grad.mul_(factor)
+    if factor != 1:
+        multiply_all([weight.grad for weight in model.parameters() if weight.grad is not None], factor)
 
 
 class Accumulator:

@@ -123,6 +123,7 @@ class TrainingLoop(ABC):
         self.plan = plan
         self.source = plan.batcher.source
         self._model = model = plan.state.model
+        self._gradients = plan.state.gradients
         self._layout = Layout(model)
         self._streams = streams_of(model)
         self._devices = {weight.device for weight in model.parameters() if not weight.is_cpu}
@@ -269,7 +270,7 @@ class TrainingLoop(ABC):
         """Join the team, yield this member's batches, and leave."""
         pid = os.getpid()
         losses.are_nodes_readable()  # not within a step, whose time is measured
-        self._model.zero_grad()  # an interrupted loop, even of another Team, can leave gradients behind
+        self._gradients.reset()  # an interrupted loop, even of another Team, leaves some
         try:
             self._member = member = self._join()
         except BaseException:
@@ -364,6 +365,7 @@ class TrainingLoop(ABC):
     ) -> Any:
         """Return what the loop receives for ``batch``. ``upcoming`` forecasts the following local batches."""
         self.loaded = batch.spans
+        self._gradients.start_step()
         self._loss_scaling.start_step()
         self.feed.start(batch, upcoming)
         self._is_split = (
@@ -402,6 +404,7 @@ class TrainingLoop(ABC):
             else:  # no backward pass has ended the step
                 if not parts:
                     self._loss_scaling.initialize()
+                self._gradients.remove_unused()
                 self._complete_gradient()
 
     def _vary_sizes(self, parts: list[Spans]) -> None:
@@ -539,6 +542,7 @@ class TrainingLoop(ABC):
         if self._accumulator.in_pass and not self._in_team_backward:
             self._accumulator.end_pass()
             if self._is_final_pass:
+                self._gradients.remove_unused()
                 self._complete_gradient()
 
     # ---------------------------------------------------------------------------------------- metrics

@@ -11,7 +11,8 @@ from torch import Tensor
 
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.base.types import Descriptor, OpKind, ReduceOp
-from frogzmq.devices.conversion import as_bytes, host_copy
+from frogzmq.devices.conversion import as_bytes
+from frogzmq.devices.transfers import download
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.team import schedule
@@ -75,7 +76,7 @@ def _columns_of(returned: Any, samples: int) -> Columns:
                 "team.predict(): The function must return a tensor, or a tuple or dict of tensors, with one "
                 f"row for each sample. For a batch of {samples}, it returned {found}."
             )
-    return {key: host_copy(value) for key, value in columns.items()}
+    return {key: download(value) for key, value in columns.items()}
 
 
 def _concatenate(pieces: list[Columns]) -> Columns:

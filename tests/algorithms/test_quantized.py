@@ -168,7 +168,7 @@ def test_4_bit_encoding_picks_the_nearest_level_and_halves_the_size():
     residual = values.clone()
     decoded = torch.empty_like(values)
     rows = encode(residual, 4)
-    decode_into(decoded.view(-1), rows, 4)
+    decode_into(decoded.view(-1), [rows], 4)
     levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6]) * values.abs().amax(1)[:, None, None] / 6
     torch.testing.assert_close((values - decoded).abs(), (values.abs()[..., None] - levels).abs().amin(2))
     assert torch.equal(residual, values - decoded)

@@ -11,7 +11,7 @@ import torch
 from support.team.memory_group import MemoryGroup, MemoryRank
 
 from frogzmq.algorithms.all_reduce import GroupTransport, QuantizedAllReduce
-from frogzmq.algorithms.quantize import BLOCK, LEVELS, decode, row_bytes
+from frogzmq.algorithms.quantize import BLOCK, LEVELS, decode, decode_into, row_bytes
 from frogzmq.algorithms.site_all_reduce import SiteAllReduce, summing_sites
 from frogzmq.errors import FrogError, RankLost
 
@@ -39,8 +39,12 @@ def run_ranks(size, function):
 def exchange(all_reduces, sites, values):
     """Return the sum, which must have the same bytes on all ranks."""
     sums = values[: len(sites)].clone()
-    errors = run_ranks(len(sites), lambda group: all_reduces[group.rank].run(group, sites, sums[group.rank]))
-    assert not any(errors)
+
+    def run(group):
+        own = all_reduces[group.rank]
+        decode_into(sums[group.rank], own.run(group, sites, values[group.rank]), own._bits)
+
+    assert not any(run_ranks(len(sites), run))
     assert len({total.numpy().tobytes() for total in sums}) == 1
     return sums[0]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,7 @@ import torch
 import torch.distributed as dist
 from support.devices import device
 from support.peers.processes import Fleet
-from support.running.waiting import DEADLINE_S
+from support.running.waiting import DEADLINE_S, wait_until
 from support.team.members import Members
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -25,10 +26,8 @@ from torch.nn.parallel import DistributedDataParallel
 import frogzmq
 from frogzmq import hooks
 from frogzmq.algorithms import quantize
-from frogzmq.backend.buffers import output_buffers
-from frogzmq.devices import staging
+from frogzmq.backend.buffers import buffers_for
 from frogzmq.devices.accelerator import accelerator_of
-from frogzmq.devices.conversion import read_bytes
 from frogzmq.diloco import DiLoCo
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, device.required]
@@ -178,12 +177,15 @@ def test_a_failure_in_the_device_thread_keeps_its_type(members: Members, tmp_pat
 def round_trip(where: torch.device) -> tuple[bool, bool]:
     """Return whether a tensor reaches the host correctly, and whether a result reaches the tensor."""
     tensor = torch.ones(4, device=where).mul_(2)
-    was_read = read_bytes(tensor).view("float32").tolist() == [2.0] * 4
+    src, sinks, staging = buffers_for([tensor], [tensor])
+    staging.read_in_background(lambda error: None)
+    staging.wait_for_inputs(DEADLINE_S)
+    was_read = src.view("float32").tolist() == [2.0] * 4
     tensor.mul_(3)  # must not apply to the result
-    sinks, finish = output_buffers([tensor])
+    _, sinks, staging = buffers_for([], [tensor])
     sinks[0].view("float32")[:] = 5
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(finish).result()
+    staging.write_back()
+    staging.wait_for_outputs(DEADLINE_S)
     return was_read, tensor.tolist() == [5.0] * 4
 
 
@@ -191,9 +193,6 @@ def remove_each_synchronization() -> dict[str, tuple[bool, bool]]:
     where = device.register()
     removals = {
         "none": nullcontext(),
-        "host waits for the input": mock.patch.object(
-            staging.HostTransfer, "wait", lambda self: self._staged
-        ),
         "host waits for any copy": mock.patch.object(device.Event, "synchronize"),
         "copies wait for the caller": mock.patch.object(device.Stream, "wait_event"),
     }
@@ -208,10 +207,73 @@ def remove_each_synchronization() -> dict[str, tuple[bool, bool]]:
 def test_a_missing_synchronization_produces_wrong_numbers(members: Members) -> None:
     assert run(members, remove_each_synchronization)[0] == {
         "none": (True, True),
-        "host waits for the input": (False, True),
-        "host waits for any copy": (False, False),
+        "host waits for any copy": (True, False),
         "copies wait for the caller": (False, False),
     }
+
+
+def call_while_the_device_is_busy(rank: int, store: Path) -> list[list[float]]:
+    """Any wait for the device blocks until the calls have returned, or until another result has arrived."""
+    where = device.register()
+    dist.init_process_group("frogzmq", init_method=store.as_uri(), rank=rank, world_size=2)
+    other_group, is_idle = dist.new_group(), threading.Event()
+    device.State.before_wait = lambda: is_idle.wait(DEADLINE_S) or os._exit(1)
+    tensors = [torch.ones(size, device=where).mul_(rank + 1) for size in (2, 2, 2, 4, 4, 1 << 20)]
+    works = [
+        dist.all_reduce(tensors[0], async_op=True),
+        dist.isend(tensors[1], 1 - rank),
+        dist.irecv(tensors[2], 1 - rank),
+        dist.all_to_all_single(tensors[3], tensors[4], [2, 2], [2, 2], async_op=True),
+        dist.all_reduce(tensors[5], async_op=True),
+    ]
+    assert not any(work.is_completed() for work in works)
+    is_idle.set()
+    assert all([work.wait() for work in works])
+    results = [tensors[index][-4:].tolist() for index in (0, 2, 3, 5)]
+
+    is_idle.clear()
+    work = dist.irecv(tensors[0], 1 - rank)
+    dist.send(torch.full((2,), 7.0), 1 - rank)
+    wait_until(work._op.is_done, "the message")  # its upload is now blocked
+    dist.all_reduce(torch.ones(1), group=other_group)
+    barrier = dist.barrier(async_op=True)
+    wait_until(barrier._op.is_done, "the barrier")
+    assert not (work.is_completed() or barrier.is_completed())
+    is_idle.set()
+    barrier.wait()
+    results.append(tensors[0].tolist())
+
+    device.State.is_capturing = True
+    with pytest.raises(frogzmq.FrogError, match="A CUDA graph cannot capture"):
+        dist.all_reduce(tensors[0])
+    dist.destroy_process_group()
+    return results
+
+
+def test_neither_the_caller_nor_the_socket_waits_for_the_device(members: Members, tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    results = run(members, *(partial(call_while_the_device_is_busy, rank, store) for rank in (0, 1)))
+    assert results == [[[3, 3], [2 - rank] * 2, [1, 1, 2, 2], [3] * 4, [7, 7]] for rank in (0, 1)]
+
+
+def sum_more_than_can_be_pinned() -> tuple[int, bool]:
+    where = device.register()
+    dist.init_process_group("frogzmq", store=dist.HashStore(), rank=0, world_size=1)
+    expected = [torch.randn(size << 18) for size in (40, *[25] * 6)]
+    tensors = [tensor.to(where) for tensor in expected]
+    for work in [
+        dist.all_reduce(tensor, dist._make_nccl_premul_sum(2.0), async_op=True) for tensor in tensors
+    ]:
+        work.wait()
+    dist.destroy_process_group()
+    is_right = all(torch.equal(ours.cpu(), 2 * other) for ours, other in zip(tensors, expected, strict=True))
+    return sum(device.State.pinned.values()), is_right
+
+
+def test_pinned_memory_is_bounded(members: Members) -> None:
+    ((pinned_bytes, is_right),) = run(members, sum_more_than_can_be_pinned)
+    assert is_right
+    assert 32 << 20 <= pinned_bytes <= 129 << 20
 
 
 def use_the_second_device() -> tuple[set[int], int]:

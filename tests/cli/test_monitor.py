@@ -215,10 +215,13 @@ def test_gpu_load_is_read_from_nvml(monkeypatch: pytest.MonkeyPatch) -> None:
         "Count": 1,
         "HandleByIndex": 0,
         "Name": "T4",
-        "MemoryInfo": reading,
         "UtilizationRates": reading,
     }.items():
         monkeypatch.setattr(pynvml, f"nvmlDeviceGet{name}", lambda *_, value=value: value)
+    with_reserve = SimpleNamespace(used=2, free=6, total=8)
+    monkeypatch.setattr(
+        pynvml, "nvmlDeviceGetMemoryInfo", lambda _, version=None: reading if version else with_reserve
+    )
     load = ComputeLoad()
     gpus = wait_until(lambda: load.read(0)["gpus"])
     assert gpus == [{"name": "T4", "busy": 0.4, "memory_bytes": 1, "memory_total_bytes": 8}]

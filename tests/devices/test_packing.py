@@ -18,5 +18,5 @@ def test_packed_tensors_keep_their_values_and_dtype_under_autocast(dtype):
         values.mT,
     ]
     with torch.autocast("cpu"):
-        unpacked = unpack(pack(tensors), tensors)
+        unpacked = unpack(pack(tensors, values.device), tensors)
     torch.testing.assert_close(unpacked, tensors, rtol=0, atol=0)

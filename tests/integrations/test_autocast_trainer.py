@@ -9,7 +9,7 @@ import torch
 from support.team.members import note
 from torch import nn
 
-from frogzmq.team.gradients.exchange import _Operations
+from frogzmq.team.gradients import sending
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.ecosystem]
 transformers = pytest.importorskip("transformers")
@@ -38,8 +38,12 @@ def language_model():
 def train(make_model, directory):
     from frogzmq.integrations.transformers import prepare_trainer
 
-    send = _Operations.send
-    _Operations.send = lambda self, bucket: note(bucket.tolist()) or send(self, bucket)
+    def fill_and_note(*args, fill=sending.fill):
+        bucket, is_finite = fill(*args)
+        note(bucket.tolist())
+        return bucket, is_finite
+
+    sending.fill = fill_and_note
     torch.manual_seed(0)
     tokens = torch.randint(16, (40, 6))
     rows = [{"input_ids": row, "labels": row.masked_fill(row > 11, -100)} for row in tokens]

@@ -12,7 +12,7 @@ from torch.autograd import backward as unwatched_backward
 
 from frogzmq import Team
 from frogzmq.fabric.wire.floats import compress_floats
-from frogzmq.team.gradients.exchange import _Operations
+from frogzmq.team.gradients import sending
 from frogzmq.team.gradients.messages import StepLogger
 
 pytestmark = pytest.mark.torch
@@ -85,8 +85,14 @@ def error_of(member, kind):
 
 @pytest.fixture(autouse=True)
 def note_buckets(monkeypatch):
-    send = _Operations.send
-    monkeypatch.setattr(_Operations, "send", lambda self, bucket: note(bucket.clone()) or send(self, bucket))
+    fill = sending.fill
+
+    def fill_and_note(*args):
+        bucket, is_finite = fill(*args)
+        note(bucket.clone())
+        return bucket, is_finite
+
+    monkeypatch.setattr(sending, "fill", fill_and_note)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from torch import nn
 
 from frogzmq.devices.conversion import as_bytes
 from frogzmq.team.gradients import replica
-from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory
+from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory, ExactBucket
 from frogzmq.team.member import TeamMember
 from frogzmq.team.state.shared import SharedState
 
@@ -69,11 +69,11 @@ def test_a_gradient_of_a_result_keeps_its_values_when_later_steps_reuse_the_view
     memory, parameters = BucketMemory(), [torch.empty(3), torch.empty(2, 2)]
 
     def step(value):
-        bucket = memory.empty(0, 7, torch.float32)
-        views = [view.fill_(value) for view in memory.borrow_views(0, bucket, parameters)]
-        return BucketedGradients(dict(zip("ab", views, strict=True)), dict.fromkeys("ab", bucket))
+        bucket = ExactBucket(parameters, torch.float32, memory, 0)
+        bucket.flat.fill_(value)
+        return bucket
 
-    being_sent = step(1)["b"]
-    reused = step(2).borrowed["b"]
-    assert step(3).borrowed["b"] is reused
+    being_sent = BucketedGradients({step(1): ["a", "b"]}, "ab")["b"]
+    reused = step(2).views[1]
+    assert step(3).views[1] is reused
     assert being_sent.tolist() == [[1, 1], [1, 1]]

@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 import torch
 from support.devices import device
+from support.running.waiting import DEADLINE_S
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -19,9 +20,11 @@ from frogzmq import Team
 from frogzmq.base.types import OpKind
 from frogzmq.devices import packing
 from frogzmq.fabric.client.group import GroupHandle
+from frogzmq.fabric.client.handles import Handle
+from frogzmq.hooks import QuantizedState
 from frogzmq.team.context import current_context, use_context
 from frogzmq.team.division import Division
-from frogzmq.team.gradients import replica
+from frogzmq.team.gradients import changes, replica
 
 pytestmark = [pytest.mark.integration, device.required]
 
@@ -47,7 +50,7 @@ class Run:
         self.tolerance = 1e-5
         self.counts = []  # of each step
         self.sent = self.sent_early = 0
-        self.model[0].weight.register_hook(lambda _: setattr(self, "sent_early", self.sent))
+        self.model[0].weight.register_hook(lambda _: setattr(self, "sent_early", self.wait_for_posts()))
         post = GroupHandle.post
 
         def count_and_post(group, descriptor, *args):
@@ -56,6 +59,12 @@ class Run:
             return post(group, descriptor, *args)
 
         GroupHandle.post = count_and_post
+
+    def wait_for_posts(self):
+        """Return the bytes that the backward pass has sent so far."""
+        if thread := self.team._loop._replica.sending_thread:
+            thread.submit(lambda: None).result(DEADLINE_S)
+        return self.sent
 
     def loss(self, model, indices):
         where = model[0].weight.device
@@ -70,10 +79,10 @@ class Run:
             batches = self.team.batches(torch.arange(64), 12, steps=steps, micro_batch_size=size, **options)
         for step in batches:
             self.sent = 0
-            with device.Costs() as costs:
+            with device.Costs.of_all_threads() as counts:
                 for indices in step:
                     (backward or self.backward)(step, indices)
-            self.counts.append(costs.counts + Counter(sent=self.sent, sent_early=self.sent_early))
+            self.counts.append(counts + Counter(sent=self.sent, sent_early=self.sent_early))
             self.counts[-1]["samples"] = len(self.team.global_indices)
             self.check()
         return self.counts
@@ -116,22 +125,74 @@ def train(kind, exchange=None, has_own_backward=False):
 
 
 @pytest.mark.parametrize(("exchange", "has_own_backward"), [(None, False), ("bf16", True)])
-def test_the_host_only_copies_each_value_from_and_to_pinned_memory(members, exchange, has_own_backward):
+def test_each_value_crosses_the_bus_once_in_each_direction_through_pinned_memory(
+    members, exchange, has_own_backward
+):
     scripts = [partial(train, kind, exchange, has_own_backward) for kind in ("gpu", "mps", "cpu")]
     (counts, gradient), *others = results(members, *scripts)
     assert [other for _, other in others] == [gradient] * 2
     nbytes = MODEL_BYTES // 2 if exchange else MODEL_BYTES
     assert counts["sent"] == counts["pinned to host"] == counts["pinned to device"] == nbytes
-    assert counts["blocking to host"] == counts["blocking to device"] == 0
-    assert counts["host values"] == 2 * MODEL_BYTES // 4
+    assert counts["pageable to host"] == counts["pageable to device"] == 0
+    assert counts["host bytes"] == pytest.approx(nbytes, abs=64)
     assert counts["sent_early"] > 0.8 * nbytes
-    assert 0 < counts["peak pinned"] <= (packing.MAX_COPIES_IN_FLIGHT + 2) * GROUP_BYTES
-    assert counts["largest on the copy stream"] == GROUP_BYTES
+
+
+PROJECTIONS = [(4096, 4096), (4096, 1024)] * 2 + [(4096, 14336), (4096, 14336), (14336, 4096)]
+LORA_SHAPES = [shape for inputs, outputs in PROJECTIONS * 32 for shape in ((16, inputs), (outputs, 16))]
+LORA_BYTES = 4 * sum(rows * columns for rows, columns in LORA_SHAPES)
+
+
+def train_an_adapter(bits):
+    """Return the counts of an ordinary step with gradients like those of LoRA on an 8B model."""
+    where = device.register()
+    device.State.max_waits_per_step = 200
+    changes.FULL_CHECKS = 0
+    model = nn.ParameterList(torch.zeros(shape, device=where) for shape in LORA_SHAPES)
+    team = Team(model, torch.optim.SGD(model.parameters()), exchange=bits and QuantizedState(bits=bits))
+    copy_in, copy_out, apply = GroupHandle._copy_to_arena, Handle.copy, replica.Replica.apply
+
+    def count_apply(*args):
+        counts["host bytes before the result"] = counts["host bytes"]
+        apply(*args)
+
+    GroupHandle._copy_to_arena = lambda *args: (counts.update(arena=len(args[2])), copy_in(*args))
+    Handle.copy = lambda op, data: (counts.update(arena=len(data)), copy_out(op, data))
+    replica.Replica.apply = count_apply
+    with use_context(replace(current_context(), speed=lambda *_: 20.0)):
+        batches = team.batches(torch.arange(64.0), 4, steps=3, shuffle=False)
+    steps = []
+    for x in batches:
+        model.zero_grad()
+        loss = torch.stack([weight.sum() for weight in model]).sum() * x.mean().item()
+        with device.Costs.of_all_threads() as counts:
+            team.backward(loss, weight=len(x) + x.sum().item())
+        steps.append(counts + Counter(waits=device.State.waits))
+    return steps[1], model[-1].grad[-1, -1].item()
+
+
+def test_the_costs_of_a_step_with_many_tensors(members):
+    for counts, gradient in results(members, *[partial(train_an_adapter, None)] * 2):
+        print(counts)
+        assert gradient == pytest.approx((8.5 * 19 + 10.5 * 23) / 42)
+        assert 0 < counts["kernels"] <= 100
+        assert 0 < counts["waits"] <= 3
+        assert counts["host bytes"] + counts["arena"] == pytest.approx(3 * LORA_BYTES, rel=1e-3)
+        assert counts["host bytes"] - counts["host bytes before the result"] <= 2 * LORA_BYTES / 8
+        assert counts["largest on the device"] <= LORA_BYTES / 8
+
+
+def test_the_device_quantizes_and_the_host_only_copies_the_errors(members):
+    for counts, gradient in results(members, *[partial(train_an_adapter, 8)] * 2):
+        print(counts)
+        assert gradient == pytest.approx((8.5 * 19 + 10.5 * 23) / 42, rel=0.01)
+        assert counts["host floats"] == pytest.approx(3 * LORA_BYTES / 4, rel=1e-3)
+        assert counts["largest on the device"] <= packing.MAX_PACKED_BYTES
 
 
 def test_a_lone_member_keeps_its_gradient_on_the_device(members):
     ((counts, _),) = results(members, partial(train, "gpu"))
-    assert set(+counts) == {"samples"}
+    assert counts["sent"] == counts["pinned to host"] == counts["pageable to host"] == 0
 
 
 def train_without_stream_order():
@@ -148,14 +209,14 @@ def train_with_a_fault(fault):
     """The fault happens in step 1, after most buckets were sent."""
 
     def hook(gradient):
-        if run.team.step != 1 or not run.sent:
+        if run.team.step != 1 or not run.wait_for_posts():
             return gradient
         if fault == "death":
             os._exit(0)
         return gradient * torch.nan if "NaN" in fault else gradient
 
     def allocate(_):
-        if "memory" in fault and run.team.step == 1 and run.sent and not failures:
+        if "memory" in fault and run.team.step == 1 and run.wait_for_posts() and not failures:
             failures.append(True)
             raise torch.OutOfMemoryError
 

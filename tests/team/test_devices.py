@@ -25,12 +25,14 @@ from torch import nn
 from frogzmq import Checkpoint, Team
 from frogzmq.devices import packing
 from frogzmq.devices.accelerator import accelerator_of
-from frogzmq.devices.staging import ProducerStreams, overwrite
+from frogzmq.devices.streams import QueuedWork, current_streams
+from frogzmq.devices.transfers import overwrite
 from frogzmq.diloco import DiLoCo
 from frogzmq.fabric.client.handles import Handle
 from frogzmq.fabric.wire.team import Position
 from frogzmq.hooks import QuantizedState
-from frogzmq.team.gradients import exchange, replica
+from frogzmq.team.gradients import replica
+from frogzmq.team.gradients.sending import BucketSender
 from frogzmq.team.state.content import Content
 from frogzmq.team.state.shared import SharedState
 
@@ -47,14 +49,14 @@ def train_two_towers(slow_thread: int) -> dict[bool, int]:
     model[3:].to(where)
     device.State.is_fast = True
     replica.BUCKET_BYTES = 1  # Each layer is a bucket. All have one size, so a wrong order raises no error.
-    post = exchange._Operations.post
+    post = BucketSender.send
 
     def post_slowly(*args: object) -> None:
         if (threading.current_thread() is threading.main_thread()) == slow_thread:
             time.sleep(0.01)  # Without a lock, the other thread would overtake this one.
         post(*args)
 
-    exchange._Operations.post = post_slowly
+    BucketSender.send = post_slowly
     threads = {False: set(), True: set()}
     for parameter in model.parameters():
         parameter.register_hook(lambda _: threads[multithreaded].add(threading.get_ident()))
@@ -124,8 +126,8 @@ def state_of(model: nn.Module) -> dict[str, Any]:
     return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
 
 
-def check_gradients(kind: str) -> tuple[int, int]:
-    """Return the most buckets sent before the first layer's backward, and the most copies in flight."""
+def check_gradients(kind: str) -> None:
+    """The last layer's backward pass waits until the other buckets have been posted."""
     where = select(kind)
     torch.manual_seed(0)
     reference = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(8)))
@@ -134,8 +136,11 @@ def check_gradients(kind: str) -> tuple[int, int]:
         model.register_buffer("cache", torch.ones(2, device=where))
     replica.BUCKET_BYTES = 1
     team = Team(model, torch.optim.SGD(model.parameters(), foreach=False))
-    sent = []
-    model[0].weight.register_hook(lambda _: sent.append(len(team._loop._exchange._ops._ops)))
+
+    def await_posts(_: object) -> None:
+        wait_until(lambda: len(team._loop._exchange._sender._posted) == 7, "the other buckets")
+
+    model[0].weight.register_hook(await_posts)
     with device.on_side_stream(where):
         for x in team.batches(ROWS, 8, steps=6):
             team.backward(model(x.to(where)).square().mean())
@@ -144,14 +149,12 @@ def check_gradients(kind: str) -> tuple[int, int]:
                 torch.testing.assert_close(ours.grad.cpu(), expected.grad, rtol=1e-4, atol=1e-8)
             model.zero_grad(set_to_none=False)  # the next gradients are added by kernels that are queued
             reference.zero_grad()
-    return max(sent), device.State.max_copies_in_flight
 
 
 def test_copies_and_sends_overlap_the_backward_pass(members: Members) -> None:
     team = members.start(partial(check_gradients, "gpu"), partial(check_gradients, "mps"))
     members.finish()
-    pending = packing.MAX_COPIES_IN_FLIGHT
-    assert [member.error or member.value for member in team] == [(7 - pending, pending + 1), (7, 0)]
+    assert [(member.error, member.process.returncode) for member in team] == [(None, 0)] * 2
 
 
 def read_the_state_on_another_stream() -> float:
@@ -351,15 +354,14 @@ def test_diloco_uses_frozen_parameters_in_the_training_thread(members, tmp_path,
 
 def pack_gradients_of_two_streams() -> list[float]:
     where = device.register()
-    streams = ProducerStreams()
     gradients = [torch.ones(1, device=where) for _ in range(2)]
     accelerator_of(where).synchronize()
     with device.on_side_stream(where):
-        streams.add(gradients[0].mul_(2))
+        streams = current_streams([gradients[0].mul_(2).device])
         with device.on_side_stream(where, wait=False):
-            streams.add(gradients[1].mul_(3))
-            with streams.on_copy_stream(where):
-                return packing.pack(gradients).tolist()
+            streams |= current_streams([gradients[1].mul_(3).device])
+            with QueuedWork(streams).followed(to_host=True):
+                return packing.pack(gradients, where).tolist()
 
 
 def test_a_bucket_waits_for_the_streams_of_all_its_gradients(members: Members) -> None:

@@ -36,9 +36,9 @@ def test_sites_are_found_late_and_a_member_crashes(scripted: ScriptedTeam, monke
             set_sites(group)
         return group
 
-    def record_sites(all_reduce, group, sites, values):
+    def record_sites(all_reduce, group, sites, *values):
         used_sites.add(tuple(map(int, sites)))
-        return run_all_reduce(all_reduce, group, sites, values)
+        return run_all_reduce(all_reduce, group, sites, *values)
 
     monkeypatch.setattr(MemorySession, "join_group", join)
     monkeypatch.setattr(SiteAllReduce, "run", record_sites)

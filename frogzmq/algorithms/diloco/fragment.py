@@ -184,7 +184,7 @@ class Fragment:
         """Restore the error feedback from before a failed exchange. This overwrites the snapshot."""
         if self._quantized is not None:
             self.all_reduce.input.add_(self._snapshot)
-            decode_into(self._snapshot, self._quantized, self._settings.bits)
+            decode_into(self._snapshot, [self._quantized], self._settings.bits)
             self.all_reduce.input.add_(self._snapshot)
             self._quantized = None
 

@@ -41,7 +41,8 @@ class GpuReader:
             for index in range(pynvml.nvmlDeviceGetCount()):
                 with suppress(pynvml.NVMLError):  # Not every GPU supports all queries.
                     handle = pynvml.nvmlDeviceGetHandleByIndex(index)
-                    memory = pynvml.nvmlDeviceGetMemoryInfo(handle)
+                    # Like nvidia-smi, version 2 does not count the driver's reserve as used.
+                    memory = pynvml.nvmlDeviceGetMemoryInfo(handle, pynvml.nvmlMemory_v2)
                     gpu = GpuReading(pynvml.nvmlDeviceGetName(handle), memory.used, memory.free, memory.total)
                     gpus.append(gpu)
                     with suppress(pynvml.NVMLError):

@@ -173,6 +173,7 @@ class GroupHandle:
         fence: bool = False,
         waits: bool = False,
         reuse: bool = False,
+        is_ready: bool = True,
     ) -> OpHandle | Series:
         """Start the group's next collective.
 
@@ -190,6 +191,7 @@ class GroupHandle:
                 operation on the intranode fast path and return after it is done.
             reuse: Whether a large broadcast skips what the receivers' output buffers already hold. All ranks
                 should pass the same value, and each receiver one buffer.
+            is_ready: False if the buffers are still being filled. The operation then waits for `mark_ready`.
 
         Returns:
             A handle to wait for. It is a `Series` if the collective is split into segments.
@@ -216,6 +218,7 @@ class GroupHandle:
             op.finish = finish
             op.fence = fence
             ops = [op]
+        ops[0].is_ready = is_ready
         if reuse:
             self._allow_reuse(ops)
         is_held = self.intranode is not None and self._hold(self.intranode, ops, waits)
@@ -233,6 +236,14 @@ class GroupHandle:
         if self._queue or self._has_demand:
             self.start_queued()
         return handle
+
+    def mark_ready(self, handle: Handle | Series, error: FrogError | None) -> None:
+        """Let an operation or a send start, because its buffers are filled. With ``error``, leave instead."""
+        if error is not None:
+            self.leave(False, str(error), error)
+            return
+        (handle.ops[0] if isinstance(handle, Series) else handle).is_ready = True
+        self.resume()
 
     def compares_output(self, descriptor: Descriptor) -> bool:
         """Return whether a broadcast with `reuse` reads this rank's output buffer before it writes it.
@@ -338,11 +349,12 @@ class GroupHandle:
     def wait(self, op: Handle, timeout_s: float | None) -> None:
         """Block until `op` is done, and record the waiting time. Called by the handle's `wait()`."""
         started_at = time.monotonic()
-        self._wait(op, timeout_s)
+        self.wait_in_background(op, timeout_s)
         if self.blocks_training:
             progress.waited_s += time.monotonic() - started_at
 
-    def _wait(self, op: Handle, timeout_s: float | None) -> None:
+    def wait_in_background(self, op: Handle, timeout_s: float | None = None) -> None:
+        """Like `wait`, but the time does not count as training's."""
         client = self.client
         client.check_usable()
         if timeout_s is None:
@@ -443,7 +455,7 @@ class GroupHandle:
             op = self._queue[0] if self._queue else None
         except IndexError:  # another thread has just failed the op and emptied the queue
             return None
-        if op is None or (not include_held and (op.held or self._at_segment_limit(op))):
+        if op is None or not op.is_ready or (not include_held and (op.held or self._at_segment_limit(op))):
             return None
         return None if self._submitted and (op.fence or self._exceeds_window(op)) else op
 
@@ -705,6 +717,8 @@ class GroupHandle:
         awaited_rank = -1 if intranode is None or op.seq in self._submitted else intranode.awaited_rank
         if awaited_rank >= 0 and isinstance(op, OpHandle):
             explanation = f"waiting for {self.rank_text(awaited_rank)}"
+        elif not op.is_ready:
+            explanation = "the device has not finished computing this rank's input"
         elif not explanation and isinstance(op, OpHandle) and op.seq not in self._submitted:
             explanation = f"{len(self._submitted)} earlier operations of the group have not completed"
         error = op.late(op.timeout_s, explanation)

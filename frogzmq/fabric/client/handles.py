@@ -65,6 +65,7 @@ class Handle:
         done: Whether the operation has completed or failed. After that, the caller may reuse its buffers.
         error: The reason for the failure, or None.
         src: The input buffer, or None if there is none or it is no longer needed.
+        is_ready: False while the caller is still filling the buffers. See `GroupHandle.mark_ready`.
         sinks: The output buffers. They are filled one after the other as data arrives.
         finish: An optional callback that runs once after the output is complete, in the receiving thread.
         seq: The sequence number that identifies the operation to the peer.
@@ -82,6 +83,7 @@ class Handle:
     timeout_s: float
     deadline: float = math.inf
     held: float = 0.0
+    is_ready: bool = True
     finish: Callable[[], None] | None = None
     seq: int = 0
     taken: int = 0

@@ -126,15 +126,25 @@ class RankMessages:
 
     # ------------------------------------------------------------------- send and receive
     def send(
-        self, dst: int, tag: int, dtype: str, data: Bytes, timeout_s: float | None = None
+        self,
+        dst: int,
+        tag: int,
+        dtype: str,
+        data: Bytes,
+        timeout_s: float | None = None,
+        *,
+        is_ready: bool = True,
     ) -> MessageHandle:
         """Send ``data`` to rank ``dst``. The caller must not modify ``data`` until the handle is done.
+
+        Without ``is_ready``, the data is read only after ``GroupHandle.mark_ready``.
 
         Raises:
             FrogError: The group has failed or is closed, or too many sends are pending.
         """
         size = len(data)
         message = MessageHandle(self.group, dst, tag, dtype, size, timeout_s)
+        message.is_ready = is_ready
         with self._announce_lock:
             self._check_usable()
             with self._lock:
@@ -145,7 +155,8 @@ class RankMessages:
                     )
                 n = message.n = self._last_send_numbers[dst] = self._last_send_numbers.get(dst, 0) + 1
                 inline = (
-                    size <= limits.INLINE_BYTES
+                    is_ready
+                    and size <= limits.INLINE_BYTES
                     and self._inline_sent - self._inline_finished < MAX_EAGER_MESSAGES
                 )
                 if inline:
@@ -226,7 +237,7 @@ class RankMessages:
         with self._lock:
             message = self._requested[0] if self._requested else next(iter(self._announced.values()), None)
             # Another thread may be about to announce the message. That thread then checks the queue itself.
-            if message is None or not message.told:
+            if message is None or not (message.told and message.is_ready):
                 return None
             if message.asked:
                 return message

@@ -7,14 +7,15 @@ import math
 import torch
 from torch import Tensor, nn
 
-from frogzmq.devices.packing import MAX_COPIES_IN_FLIGHT, MAX_PACKED_BYTES, copy_all, unpack
+from frogzmq.devices.packing import MAX_PACKED_BYTES, are_finite
+from frogzmq.devices.streams import QueuedWork, current_streams
 from frogzmq.fleet.device_checks.rank import Rank, WrongResult
-from frogzmq.team.gradients.buckets import BucketMemory
-from frogzmq.team.gradients.filling import BucketFiller, FiniteSums
+from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory, ExactBucket
+from frogzmq.team.gradients.sending import fill
 
 FACTOR = 0.75  # its products with the test's values are exact in float32
 SMALL_SIZES = (1, 3, 4099)
-LARGE_SIZE = MAX_COPIES_IN_FLIGHT * MAX_PACKED_BYTES // 4 + 5  # it takes more copies than may be in flight
+LARGE_SIZE = MAX_PACKED_BYTES // 4 + 5  # it takes more than one copy
 
 
 def _with_gradients(values: list[Tensor], device: torch.device) -> list[nn.Parameter]:
@@ -24,13 +25,13 @@ def _with_gradients(values: list[Tensor], device: torch.device) -> list[nn.Param
     return parameters
 
 
-def _download(parameters: list[nn.Parameter], dtype: torch.dtype) -> tuple[Tensor, bool]:
+def _download(parameters: list[nn.Parameter], dtype: torch.dtype) -> tuple[ExactBucket, bool]:
     """Return the gradients' bucket, and whether they count as finite."""
-    bucket = BucketMemory().empty(0, sum(weight.numel() for weight in parameters), dtype)
-    filler = BucketFiller(FACTOR, lambda _: None, checks=True)
-    filler.fill(bucket, parameters)
-    filler.advance(0)
-    return bucket, filler.sums.are_finite()
+    bucket = ExactBucket(parameters, dtype, BucketMemory(), 0)
+    with QueuedWork(current_streams([bucket.device])).followed(to_host=True):
+        values, is_finite = fill(bucket, [parameter.grad for parameter in parameters], FACTOR)
+    bucket.flat.copy_(values)
+    return bucket, is_finite
 
 
 def _check_round_trip(rank: Rank, dtype: torch.dtype) -> None:
@@ -39,11 +40,12 @@ def _check_round_trip(rank: Rank, dtype: torch.dtype) -> None:
     parameters = _with_gradients(list(values.split_with_sizes(sizes)), rank.device)
     expected = (values * FACTOR).to(dtype)
     bucket, is_finite = _download(parameters, dtype)
-    if not (is_finite and torch.equal(bucket, expected)):
+    if not (is_finite and torch.equal(bucket.flat, expected)):
         raise WrongResult(f"A gradient that the device sends in {dtype} differs from the CPU's.")
-    targets = [parameter.detach() for parameter in parameters]
-    copy_all(zip(targets, unpack(bucket, targets), strict=True), FACTOR)
-    if not torch.equal(torch.cat(targets).cpu(), expected.float() * FACTOR):
+    targets = {str(index): parameter.detach() for index, parameter in enumerate(parameters)}
+    bucket.upload.prepare()
+    BucketedGradients({bucket: list(targets)}, targets).copy_to(targets, FACTOR)
+    if not torch.equal(torch.cat(list(targets.values())).cpu(), expected.float() * FACTOR):
         raise WrongResult(f"A gradient that the device receives in {dtype} differs from the CPU's.")
 
 
@@ -56,7 +58,7 @@ def check_gradients(rank: Rank) -> str:
         values = [torch.ones(size) for size in SMALL_SIZES]
         values[-1][-1] = value
         parameters = _with_gradients(values, rank.device)
-        if _download(parameters, torch.float32)[1] or FiniteSums(parameters).are_finite():
+        if _download(parameters, torch.float32)[1] or are_finite(parameters):
             raise WrongResult(f"The device does not find {value} in a gradient.")
     return (
         "Scaling, rounding to bfloat16 and copies in both directions match the CPU exactly. NaN and infinity "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
 from inspect import signature
 from typing import Any
 
@@ -59,6 +59,24 @@ def _refuse_lone_rank() -> None:
         )
 
 
+def _patch_async_save(saver: Any) -> None:
+    """Give a background save its own group. ``cpu:gloo,cuda:nccl`` would order its collectives separately."""
+    dist, stock = saver.dist, saver.async_save
+
+    @cache
+    def copy_of(group: Any) -> Any:
+        ranks = dist.get_process_group_ranks(group)
+        return dist.new_group(ranks, use_local_synchronization=len(ranks) < dist.get_world_size())
+
+    @wraps(stock)
+    def async_save(*args: Any, **kwargs: Any) -> Any:
+        if dist.is_initialized() and not kwargs.get("no_dist"):
+            kwargs["process_group"] = copy_of(kwargs.get("process_group") or dist.group.WORLD)
+        return stock(*args, **kwargs)
+
+    saver.async_save = async_save
+
+
 def _patch_torch(torch: Any) -> None:
     register()  # autoloading may be turned off
     replace_in_torch("init_process_group", _with_frogzmq)
@@ -68,6 +86,7 @@ def _patch_torch(torch: Any) -> None:
 
 PATCHES: dict[str, Patch] = {
     "torch": _patch_torch,
+    "torch.distributed.checkpoint.state_dict_saver": _patch_async_save,
     "torch.distributed.launcher.api": accelerate.patch_torchrun,
     "accelerate.state": accelerate.patch_state,
     "accelerate.utils.launch": accelerate.patch_launchers,

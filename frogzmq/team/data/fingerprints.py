@@ -18,6 +18,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from frogzmq.devices.transfers import CPU, moved
+
 Array: TypeAlias = npt.NDArray[Any]
 
 _LENGTH = 16
@@ -136,7 +138,7 @@ def _children(value: Any) -> list[Any]:
 
 def _as_numeric_array(value: Any) -> Array | None:
     if isinstance(value, torch.Tensor):
-        tensor = value.detach().cpu()
+        tensor = moved(value.detach(), CPU)
         if tensor.layout != torch.strided:
             tensor = tensor.to_sparse(layout=torch.sparse_coo).coalesce().values()
         if tensor.is_floating_point() and tensor.element_size() < 4:  # NumPy lacks bfloat16 and float8

@@ -341,7 +341,7 @@ class DiLoCoExchange:
         buffers = {}
         if fragment is self._state.fragments[0]:
             root = max(steps, key=steps.__getitem__)
-            buffers = share_buffers(group, self.streaming.buffers, root, lambda *op: group.post(*op).wait())
+            buffers = share_buffers(group, self.streaming.buffers, root)()
         self.duration_s = time.perf_counter() - started
         return {"rows": rows, "buffers": buffers}
 

@@ -15,8 +15,9 @@ from frogzmq.algorithms.diloco.non_finite import clear_non_finite_state
 from frogzmq.algorithms.diloco.settings import OuterSettings
 from frogzmq.algorithms.diloco.state import OuterState
 from frogzmq.algorithms.report import Report
-from frogzmq.devices.conversion import as_bytes, host_copy
+from frogzmq.devices.conversion import as_bytes
 from frogzmq.devices.packing import with_moved_sources
+from frogzmq.devices.transfers import download
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import LossForm, MetricTotals, Position
 from frogzmq.team import schedule
@@ -163,7 +164,7 @@ class DiLoCoLoop(TrainingLoop):
         host = torch.empty(0, device="cpu")
         trainable = [weight.detach() for weight in self._model.parameters() if weight.requires_grad]
         for _, values in with_moved_sources((host, weight) for weight in trainable):
-            hasher.update(as_bytes(host_copy(values)).data)
+            hasher.update(as_bytes(download(values)).data)
         return hasher.digest()
 
     def _positions(self, number: int) -> Batch:

@@ -18,6 +18,7 @@ from typing import Any, cast
 from torch import Tensor
 
 from frogzmq.devices.handoff import Handoff
+from frogzmq.devices.streams import wait_for_queued_work
 from frogzmq.errors import ConfigError, Mismatch
 from frogzmq.fabric.client.group import GroupHandle
 from frogzmq.fabric.wire.messages.heartbeats import StopRequest
@@ -48,6 +49,11 @@ from frogzmq.team.state.content import Content, LocalResult
 from frogzmq.team.totals import add_totals
 
 PROBE_INTERVAL_STEPS = 10  # how often members compare a few values of their parameters
+NO_GRADIENT = (
+    "No step of this run had a gradient, so the team has trained nothing. Call backward() on a finite loss "
+    "within the loop. Replaying a CUDA graph of the whole step hides its backward pass from the team. "
+    "Capture only the model, with torch.cuda.make_graphed_callables(), or only the optimizer's step."
+)
 
 
 class GradientLoop(TrainingLoop):
@@ -79,6 +85,7 @@ class GradientLoop(TrainingLoop):
         self._has_taken_over = False  # samples of an overdue member, in the current step
         self._step_without_idle: int | None = None
         self._diverged = False
+        self._empty_steps = 0  # that this member has seen end without a gradient
         self._has_updated = False  # whether an optimizer has begun its step in the current iteration
         self._asks_for_epoch_end: bool | None = None  # whether the script does; None before its first step
         self._before_epoch_end: Content | None = None  # see ``_end_skipped_epoch``
@@ -218,6 +225,7 @@ class GradientLoop(TrainingLoop):
         if state is not None:
             # Loading clears the gradients, but a scaler may still need them.
             gradients = [(weight, weight.grad) for weight in self._model.parameters()]
+            self._model.zero_grad()
             self._replica.load(state.value, "the state before the epoch's end")
             for weight, gradient in gradients:
                 weight.grad = gradient
@@ -229,7 +237,7 @@ class GradientLoop(TrainingLoop):
             self._replica.load(state.value, "the state before the step that is undone")
         if self.is_undone:
             self.is_undone = False
-            self._model.zero_grad()
+            self._gradients.reset()
             self._metrics.pending = {}
 
     # ------------------------------------------------------------------------------ before the backward
@@ -374,7 +382,7 @@ class GradientLoop(TrainingLoop):
                 f"Step {self.step} had no backward() call outside no_sync(), but a Team needs one for each "
                 f"batch. {ACCUMULATION_ADVICE}"
             )
-        self._model.zero_grad()
+        self._gradients.remove()
         self._replica.undo_step()
         self._obtain_result(skipped=True)
 
@@ -382,10 +390,10 @@ class GradientLoop(TrainingLoop):
         self._accumulator.is_complete = True
         if self._held and not self._has_taken_over:
             if self._began_alone:
-                self._start_exchange(skipped=False).start_check()
+                self._start_exchange(skipped=False).is_finite()  # as part of the step's time
             elif self._exchange is not None:
-                self._timer.exclude(self._exchange.flush())  # the device may still compute later buckets
-            self._replica.synchronize()  # to time the device's work
+                self._timer.exclude(self._exchange.delay_s)
+            wait_for_queued_work(self._devices)  # to time the device's work
             batcher = self.feed.batcher
             # As in the plans, a whole micro-batch counts as a full one. A batch sampler's vary in size.
             samples = (
@@ -473,6 +481,9 @@ class GradientLoop(TrainingLoop):
             self._replica.undo_step()
         else:
             self._replica.apply(result["gradients"], result["scale"], result["buffers"])
+            self._empty_steps += not has_gradients(result)
+            if self._empty_steps == content.position.step and self._is_complete(content.position):
+                raise ConfigError(NO_GRADIENT)
         self.counted = result["counted"]
         self.skipped = result["skipped"]
         self.loss = result["loss"]

@@ -11,7 +11,8 @@ from torch import Tensor
 
 from frogzmq.algorithms.quantized_layers import is_quantized
 from frogzmq.backend.errors import untraced
-from frogzmq.devices.accelerator import accelerator_of
+from frogzmq.base.background import BackgroundThread
+from frogzmq.devices.accelerator import accelerator_of, need_one_thread
 from frogzmq.devices.digests import sample_values
 from frogzmq.devices.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
@@ -71,6 +72,8 @@ class Replica:
         self.allows_overlap = True
         self._used: set[str] = set()  # the trainable parameters that have ever had a local gradient
         self._devices = {weight.device for weight in self.parameters.values() if not weight.is_cpu}
+        allows_thread = self._devices and not need_one_thread(self.parameters.values())
+        self.sending_thread = BackgroundThread("frogzmq-gradients") if allows_thread else None
         self._has_result = False  # no backward pass has run since the last result was applied
         self._leftover_hook: Any = None
         self._nan_guards = ExitStack()
@@ -79,7 +82,8 @@ class Replica:
 
     # ------------------------------------------------------------------------------- the shared state
     def read(self) -> dict[str, Any]:
-        self.synchronize()  # the optimizer may have run on a stream other than the current one
+        for device in self._devices:  # the optimizer may have run on a stream other than the current one
+            accelerator_of(device).synchronize()
         state = self._state.read()
         state["model"].update(self.saved_buffers)
         state["model"].update(
@@ -190,33 +194,23 @@ class Replica:
         if self._leftover_hook is not None:
             self._leftover_hook.remove()
         self._nan_guards.close()
+        self.sending_thread = None
         self.bucket_memory = BucketMemory()  # the script may keep its Team long after the loop
-
-    def synchronize(self) -> None:
-        """Wait for the accelerators to finish their work on all streams."""
-        for device in self._devices:
-            accelerator_of(device).synchronize()
 
     def apply(self, gradients: Mapping[str, Tensor] | None, scale: float, buffers: dict[str, Tensor]) -> None:
         """Apply a step's result. A parameter that no member used gets no gradient, as in a single process."""
         self._has_result = True
         self._nan_guards.close()
-        if isinstance(gradients, BucketedGradients):
-            gradients = gradients.borrowed  # the caller's result keeps them valid
         used = set(self.trainable if gradients is None else gradients)
-        targets, sources = [], []  # thousands of pairs would trigger the garbage collector
-        for name, parameter in self.parameters.items():
-            if name not in used:
-                parameter.grad = None
-            elif gradients is not None:
-                if (target := parameter.grad) is None:
-                    target = parameter.grad = torch.empty_like(parameter)
-                targets.append(target)
-                sources.append(gradients[name])
+        kept = self._state.gradients
+        kept.remove(weight for name, weight in self.parameters.items() if name not in used)
+        targets = {name: kept.provide(self.parameters[name]) for name in gradients or ()}
         if gradients is None:
             scale_gradients(self._model, scale)
+        elif isinstance(gradients, BucketedGradients):
+            gradients.copy_to(targets, scale)
         else:
-            copy_all(zip(targets, sources, strict=True), scale)
+            copy_all(((target, gradients[name]) for name, target in targets.items()), scale)
         copy_all((buffer, buffers[name]) for name, buffer in self.buffers().items())
 
     def fill_gradients_with_nan(self) -> None:

@@ -23,6 +23,7 @@ import pydantic
 import torch
 from blake3 import blake3
 
+from frogzmq.devices.transfers import CPU, moved
 from frogzmq.errors import ConfigError
 
 MAX_FIELDS = 200
@@ -72,7 +73,7 @@ def value_text(value: Any, name: str = "A setting", depth: int = 0) -> str:
     """
     _check_depth(name, depth)
     if isinstance(value, torch.Tensor):
-        tensor = value.detach().cpu().squeeze()
+        tensor = moved(value.detach(), CPU).squeeze()
         value = (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy()
     if isinstance(value, np.ndarray):
         value = list(value) if value.ndim else value[()]

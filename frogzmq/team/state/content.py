@@ -18,7 +18,8 @@ import torch
 
 from frogzmq.backend.buffers import dtype_name
 from frogzmq.base.digests import digest_chunk
-from frogzmq.devices.conversion import Bytes, as_bytes, host_copy, is_plain
+from frogzmq.devices.conversion import Bytes, as_bytes, is_plain
+from frogzmq.devices.transfers import download
 from frogzmq.errors import ConfigError, WireError
 from frogzmq.fabric.wire.team import METADATA_KEY, STATE_CHUNK_BYTES, Position, StateManifest, TensorEntry
 
@@ -104,7 +105,7 @@ class StateChunk(NamedTuple):
 
 def _split_into_chunks(tensor: torch.Tensor) -> Iterator[StateChunk]:
     has_own_memory = type(tensor) in (torch.Tensor, torch.nn.Parameter)  # a subclass may wrap other tensors
-    data = as_bytes(tensor if has_own_memory and is_plain(tensor) else host_copy(tensor))
+    data = as_bytes(tensor if has_own_memory and is_plain(tensor) else download(tensor))
     dtype = dtype_name(tensor)
     return (
         StateChunk(data[at : at + STATE_CHUNK_BYTES], dtype) for at in range(0, len(data), STATE_CHUNK_BYTES)
@@ -134,7 +135,7 @@ class Content:
         """Take a snapshot of ``value``, copying its tensors to the CPU."""
         tensors: list[torch.Tensor] = []
         tree = encode(value, tensors, "state")
-        return cls(position, decode(tree, [host_copy(tensor) for tensor in tensors]))
+        return cls(position, decode(tree, [download(tensor) for tensor in tensors]))
 
     @cached_property
     def _hashed(self) -> tuple[StateManifest, dict[str, StateChunk]]:

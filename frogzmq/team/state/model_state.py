@@ -1,14 +1,13 @@
-"""Loads state dicts into a model and into a script's own objects. A state arrives in host memory."""
+"""Loads state dicts into a model. A state arrives in host memory."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping, Set
-from copy import copy
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from frogzmq.algorithms.quantized_layers import has_variable_shape, load_quantization
@@ -78,24 +77,3 @@ def load_model_state(model: nn.Module, saved: Mapping[str, Any], kept: Set[str])
             raise ValueError(f"{name} exists only in the script.")
     if unexpected:
         raise ValueError(f"{unexpected[0]} exists only in the saved state.")
-
-
-def with_own_devices(saved: Any, part: Any) -> Any:
-    """Return ``saved`` with each tensor on the device that it has in ``part.state_dict()``.
-
-    An object such as a moving average may keep the tensors that it loads. A module copies their values.
-    """
-    return saved if isinstance(part, nn.Module) else _move(saved, part.state_dict())
-
-
-def _move(saved: Any, own: Any) -> Any:
-    if isinstance(saved, Tensor) and isinstance(own, Tensor):
-        return saved.to(own.device)
-    if isinstance(saved, dict) and isinstance(own, dict):
-        moved = copy(saved)
-        for key in saved.keys() & own.keys():
-            moved[key] = _move(saved[key], own[key])
-        return moved
-    if isinstance(saved, list | tuple) and isinstance(own, list | tuple):
-        return type(saved)([*map(_move, saved, own), *saved[len(own) :]])
-    return saved

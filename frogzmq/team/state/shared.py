@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from typing import Any
 
@@ -22,7 +22,8 @@ from frogzmq.team.setup.fields import shorten
 from frogzmq.team.setup.settings import plain_name
 from frogzmq.team.state.frozen import FrozenBase
 from frogzmq.team.state.groups import RepeatedGroupGuard, function_sources, load_optimizer, parameters_of
-from frogzmq.team.state.model_state import fit_model_state, load_model_state, with_own_devices
+from frogzmq.team.state.identity import KeptGradients, TensorReuse
+from frogzmq.team.state.model_state import fit_model_state, load_model_state
 from frogzmq.team.state.overrides import OptimizerSetup
 from frogzmq.team.state.preflight import (
     check_round_trip,
@@ -49,6 +50,7 @@ class SharedState:
         model: The model without its ``torch.compile`` wrapper.
         base: The model's frozen base.
         parts: The model and the other objects, by name.
+        gradients: Removes the model's gradients.
         settings: The script's initial settings, as text by field name. Two members run the same experiment
             if the fields that both have are equal.
 
@@ -74,6 +76,7 @@ class SharedState:
             )
         check_streamed(self.model, verify_frozen)
         self.base = FrozenBase(self.model, verify_frozen)
+        self.gradients = KeptGradients(self.model)
         self._unsaved = unsaved_parameters(self.model)
         for key, part in self.parts.items():
             name = part_label(key, {key: settings.class_name(part)})
@@ -269,7 +272,10 @@ class SharedState:
             model_state = fit_model_state(self.model, state["model"], omitted)
         # The parts that are cheap to restore are loaded first.
         order = sorted(self.parts, key=lambda name: (name == "model", not self._is_restorable(name)))
-        with self._restoring_on_error():
+        reuse = TensorReuse(self.model)
+        with ExitStack() as optimizers, self._restoring_on_error():
+            for name in self._setups:
+                optimizers.enter_context(reuse.keeping(self.parts[name]))
             for name in [name for name in order if name in state]:
                 part = self.parts[name]
                 with _reporting_mismatch(source, part_label(name, self._classes)):
@@ -281,11 +287,13 @@ class SharedState:
                     elif name == "model":
                         equal = self.base.compare(model_state, own, source)
                         load_model_state(part, model_state, omitted | (equal & self.base.quantized))
-                    else:
-                        part.load_state_dict(with_own_devices(state[name], part))
+                    elif isinstance(part, nn.Module | torch.optim.Optimizer):
+                        part.load_state_dict(state[name])
+                    else:  # an object such as a moving average may keep the tensors that it loads
+                        part.load_state_dict(reuse.place(state[name], part.state_dict()))
         unsaved = state.get(METADATA_KEY, {}).get("parameters", {})
         copy_all((weight, unsaved[name]) for name, weight in self._unsaved.items() if name in unsaved)
-        self.model.zero_grad()
+        self.gradients.reset()
         if REQUIRES_GRAD_KEY in state:
             trainable = set(map(plain_name, state[REQUIRES_GRAD_KEY]))
             for parameter, name in self._parameter_names().items():

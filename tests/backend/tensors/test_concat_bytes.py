@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.ranks.pool import Pool
 
-from frogzmq.backend.buffers import concat_bytes
+from frogzmq.backend.buffers import buffers_for, concat_bytes
 
 pytestmark = pytest.mark.torch
 
@@ -25,7 +25,7 @@ def bytes_of(tensors: list[torch.Tensor]) -> bytes:
 def test_adjacent_views_are_not_copied(dtype: torch.dtype, counts: list[int]) -> None:
     base = torch.arange(8).to(dtype)
     views = list(torch.split(base[1:7], counts))
-    data = concat_bytes(views, torch.empty(2, dtype=dtype))
+    data = concat_bytes(views, [torch.empty(2, dtype=dtype)])
     assert address(data) == views[0].data_ptr()
     assert data.tobytes() == bytes_of(views)
 
@@ -33,7 +33,7 @@ def test_adjacent_views_are_not_copied(dtype: torch.dtype, counts: list[int]) ->
 def test_view_keeps_tensors_that_require_grad_alive() -> None:
     views = list(torch.arange(6.0, requires_grad=True).reshape(3, 2).unbind())
     expected = bytes_of([view.detach() for view in views])
-    data = concat_bytes(views, torch.empty(2))
+    data = concat_bytes(views, [torch.empty(2)])
     del views
     assert data.tobytes() == expected
 
@@ -53,7 +53,8 @@ def test_view_keeps_tensors_that_require_grad_alive() -> None:
 def test_nonadjacent_tensors_are_copied(select_views: object) -> None:
     base = torch.arange(8.0)
     tensors = select_views(base)  # type: ignore[operator]
-    data = concat_bytes(tensors, torch.empty(2))
+    data, _, staging = buffers_for(tensors, [torch.empty(2)])
+    assert staging is None or staging.read_unless_deferred(waits=False)
     assert data.tobytes() == bytes_of([t.resolve_conj() for t in tensors])
     assert address(data) not in {t.data_ptr() for t in tensors}
 
@@ -62,13 +63,13 @@ def test_inputs_that_overlap_the_output_are_copied() -> None:
     base = torch.arange(6.0)
     views = list(base.chunk(3))
     expected = bytes_of(views)
-    data = concat_bytes(views, views[2])
+    data = concat_bytes(views, [views[2]])
     views[2].zero_()
     assert data.tobytes() == expected
-    assert address(concat_bytes(list(base.split([3, 3, 0])), base[4:])) != base.data_ptr()
+    assert address(concat_bytes(list(base.split([3, 3, 0])), [base[4:]])) != base.data_ptr()
     # The overlap is also detected if a different storage refers to the same memory.
     other = torch.from_numpy(base.numpy()[1:])
-    assert address(concat_bytes(views, other)) != base.data_ptr()
+    assert address(concat_bytes(views, [other])) != base.data_ptr()
 
 
 def in_place(rank: int, size: int) -> None:

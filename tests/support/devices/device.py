@@ -9,8 +9,9 @@ synchronization gives wrong numbers:
 The device also enforces the rules of real ones. Breaking a rule aborts the process, because an exception
 could be swallowed:
 
-- On any device, frogzmq waits at most ``State.max_waits_per_step`` times in a step.
-- On any device, only the script's thread and autograd's read or write a team's state.
+- On any device, frogzmq makes the script wait at most ``State.max_waits_per_step`` times in a step.
+- On any device, only the script's thread and autograd's read or write a team's state. The thread that sends
+  gradients may read those.
 - On any device, ``CUDA_VISIBLE_DEVICES`` does not change once the driver has started, which ``register``
   stands for. ``support.devices.gpu_driver`` models the choice of a GPU in more detail.
 - On MPS, only those threads use the device at all (pytorch/pytorch#197805).
@@ -33,6 +34,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -43,6 +45,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 import frogzmq
+from frogzmq.base import background
 from frogzmq.devices import accelerator
 
 NAME = "testdevice"
@@ -71,8 +74,8 @@ class State:
     contexts: set[int]  # the indices of the devices on which a driver would have created a context
     pinned: dict[int, int]  # the sizes of the pinned storages, by address
     has_pinned = False  # at any time
-    copies_in_flight = 0  # to the host
-    max_copies_in_flight = 0
+    is_capturing = False
+    before_wait: Callable[[], object] = staticmethod(lambda: None)  # may block, like a slow kernel
     script_thread: threading.Thread
     visible_devices: str | None
     max_waits_per_step = 32
@@ -120,17 +123,19 @@ def _check_use() -> None:
         return
     if State.like_mps:
         _abort(f"The thread {thread.name} used a device that allows only one thread.")
-    if any(file.startswith("team/") for file, _ in _frogzmq_callers()):
+    files = [file for file, _ in _frogzmq_callers()]
+    if any(file.startswith("team/") for file in files) and "team/gradients/sending.py" not in files:
         _abort(f"The thread {thread.name} used the team's state.")
 
 
 def _is_uncounted(file: str, function: str) -> bool:
-    if function in _UNCOUNTED_FUNCTIONS:
-        return True
-    return file.startswith(_UNCOUNTED_FILES) and not file.startswith("devices/")  # teams use these too
+    return function in _UNCOUNTED_FUNCTIONS or file.startswith(_UNCOUNTED_FILES)
 
 
 def _count_wait() -> None:
+    State.before_wait()
+    if threading.current_thread().name.startswith("frogzmq-"):
+        return
     callers = _frogzmq_callers()
     is_uncounted = any(_is_uncounted(file, function) for file, function in callers)
     State.waits += bool(callers) and not is_uncounted
@@ -143,12 +148,13 @@ class Stream:
     def __init__(self) -> None:
         self.queued = 0
         self._executed = 0
+        self.delivered = 0
         self._kernels: deque[Callable[[], object]] = deque()
         self._deliveries: deque[tuple[int, Tensor, Tensor]] = deque()
         State.streams.append(self)
 
     def is_capturing(self) -> bool:
-        return False
+        return State.is_capturing
 
     def enqueue(self, kernel: Callable[[], object]) -> None:
         with _lock:
@@ -160,8 +166,6 @@ class Stream:
             target.untyped_storage().fill_(0x7B)
             position = self.queued + 1
             self.enqueue(lambda: self._deliveries.append((position, target, source.clone())))
-            State.copies_in_flight += 1
-            State.max_copies_in_flight = max(State.max_copies_in_flight, State.copies_in_flight)
 
     def execute(self, position: int) -> None:
         """Run the queue up to ``position``, without letting the host see the results."""
@@ -180,7 +184,7 @@ class Stream:
             while self._deliveries and self._deliveries[0][0] <= position:
                 _, target, values = self._deliveries.popleft()
                 target.copy_(values)
-                State.copies_in_flight -= 1
+            self.delivered = max(self.delivered, position)
 
     def wait_event(self, event: Event) -> None:
         State.contexts.add(State.thread.index)
@@ -196,6 +200,7 @@ class Event:
     def __init__(self, stream: Stream) -> None:
         State.contexts.add(State.thread.index)
         self.stream = stream
+        stream.enqueue(lambda: None)  # it stands for the kernels that this simulation runs at once
         self.position = stream.queued
 
     def __del__(self) -> None:
@@ -204,7 +209,7 @@ class Event:
     def query(self) -> bool:
         if State.is_fast:
             self.stream.deliver(self.position)
-        return State.is_fast
+        return self.stream.delivered >= self.position
 
     def synchronize(self) -> None:
         self.stream.synchronize(self.position)
@@ -248,10 +253,10 @@ def on_side_stream(where: torch.device, wait: bool = True) -> Iterator[None]:
 class DeferringAccelerator(accelerator.Accelerator):
     """Supplies the streams and the pinned memory that torch cannot give a device written in Python."""
 
-    def empty_pinned(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+    def empty_pinned(self, nbytes: int) -> Tensor:
         with self.select():
             State.contexts.add(State.thread.index)
-        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        tensor = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
         State.has_pinned = True
         storage = tensor.untyped_storage()
         State.pinned[storage.data_ptr()] = tensor.nbytes
@@ -298,6 +303,8 @@ class DeviceTensor(Tensor):
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(kind is not cls for kind in types):  # with a real device, another subclass would come first
             return NotImplemented
+        if function is aten.copy_.default and args[0].is_cpu:
+            State.before_wait()  # without the lock, so that other threads can still use the device
         with _lock, torch._C.DisableTorchFunction():
             return _dispatch(function, args, dict(kwargs or {}))
 
@@ -357,6 +364,10 @@ def _check_conversion(on_device: torch.dtype, on_host: torch.dtype) -> None:
         _abort(f"frogzmq converted {on_device} to {on_host} in a copy to the host.")
 
 
+def _is_pinned(tensor: Tensor) -> bool:
+    return any(0 <= tensor.data_ptr() - start < size for start, size in [*State.pinned.items()])
+
+
 def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     _check_use()
     stream = current_stream()
@@ -375,7 +386,7 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
         State.late_copies.append((target.host, source.clone()))
         return target
     host = target if target.is_cpu else source if source.is_cpu else None
-    is_deferred = non_blocking and host is not None and host.untyped_storage().data_ptr() in State.pinned
+    is_deferred = non_blocking and host is not None and _is_pinned(host)
     if target.is_cpu and is_deferred:
         stream.copy_to_host(target, source.host)
         return target
@@ -386,33 +397,49 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
 
 
 class Costs(TorchDispatchMode):
-    """Counts the bytes that frogzmq copies and allocates in a block, and the values that the CPU handles."""
+    """Counts frogzmq's kernels and the bytes that it copies in a block, also in its background threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, counts: Counter[str] | None = None) -> None:
         super().__init__()
-        self.counts: Counter[str] = Counter()
+        self.counts = Counter() if counts is None else counts
+
+    @classmethod
+    @contextmanager
+    def of_all_threads(cls) -> Iterator[Counter[str]]:
+        counts, run = Counter(), background._run
+
+        def run_counted(*args: Any) -> None:
+            with cls(counts):
+                run(*args)
+
+        with mock.patch.object(background, "_run", run_counted), cls(counts):
+            yield counts
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = function(*args, **kwargs or {})
-        tensors = [each for each in tree_leaves((result, args)) if isinstance(each, Tensor) and each.dim()]
+        tensors = [each for each in tree_leaves((result, args)) if isinstance(each, Tensor)]
         callers = [] if _lock._is_owned() else _frogzmq_callers()  # the lock is held while kernels run
-        is_ours = callers and callers[0][0].startswith(("devices/", "team/gradients/"))
-        if is_ours and tensors and not function.is_view and "empty" not in function.__name__:
-            self._count(tensors, non_blocking=args[-1] is True)
+        is_ours = callers and callers[0][0].startswith(("devices/", "algorithms/", "team/"))
+        is_work = not function.is_view and "empty" not in function.__name__
+        is_list = "foreach" in function.__name__ and all(tensor.is_cpu for tensor in tensors)
+        if is_ours and is_work and tensors and callers[0][1] != "backward":  # that runs the script's pass
+            with _lock:
+                self._count(tensors, args[0] if is_list else tensors[:1])
         return result
 
-    def _count(self, tensors: list[Tensor], non_blocking: bool) -> None:
-        counts, result = self.counts, tensors[0]
+    def _count(self, tensors: list[Tensor], results: list[Tensor]) -> None:
+        counts, nbytes = self.counts, sum(result.nbytes for result in results if result.dim())
         on_host = [tensor for tensor in tensors if tensor.is_cpu]
-        if len(on_host) == len(tensors):
-            counts["host values"] += result.numel()
-        elif on_host:
-            is_pinned = non_blocking and on_host[0].untyped_storage().data_ptr() in State.pinned
-            direction = "to host" if result.is_cpu else "to device"
-            counts[f"{'pinned' if is_pinned else 'blocking'} {direction}"] += result.nbytes
-            counts["peak pinned"] = max(counts["peak pinned"], sum(State.pinned.values()))
-        elif current_stream() is vars(accelerator.accelerator_of(result.device)).get("to_host_stream"):
-            counts["largest on the copy stream"] = max(counts["largest on the copy stream"], result.nbytes)
+        is_direct = len(on_host) < len(tensors) and all(map(_is_pinned, on_host))
+        if on_host and not is_direct:  # the driver copies ordinary memory through its own
+            counts["host bytes"] += nbytes
+            counts["host floats"] += sum(each.numel() for each in results if each.is_floating_point())
+        if not on_host:
+            counts["kernels"] += 1
+            counts["largest on the device"] = max(counts["largest on the device"], nbytes)
+        elif len(on_host) < len(tensors):
+            direction = "to host" if results[0].is_cpu else "to device"
+            counts[f"{'pinned' if is_direct else 'pageable'} {direction}"] += nbytes
 
 
 def deliver_late(function: str) -> None:
@@ -443,6 +470,7 @@ class _Module:
 
     is_available = is_initialized = staticmethod(lambda: True)
     _is_in_bad_fork = staticmethod(lambda: False)
+    is_current_stream_capturing = staticmethod(lambda: State.is_capturing)
     device_count = staticmethod(lambda: 1)
     current_device = staticmethod(lambda: State.thread.index)
     manual_seed = manual_seed_all = staticmethod(_generator.manual_seed)

@@ -11,7 +11,8 @@ class NVMLError(Exception):
 def nvmlInit():
     if NVMLError.value:
         raise NVMLError
-def nvmlDeviceGetMemoryInfo(handle):
+nvmlMemory_v2 = 2
+def nvmlDeviceGetMemoryInfo(handle, version):
     raise NVMLError
 nvmlDeviceGetCount = lambda: {len(capabilities)}
 nvmlDeviceGetHandleByIndex = int

@@ -15,8 +15,8 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
-from frogzmq.devices.conversion import host_copy
 from frogzmq.devices.digests import tensor_digest
+from frogzmq.devices.transfers import download
 from frogzmq.errors import ConfigError
 from frogzmq.fabric.wire.team import METADATA_KEY, Position
 from frogzmq.team.state.checkpoint.optimizer_names import (
@@ -195,7 +195,7 @@ class CheckpointWriter(_StorageDefaults, StorageWriter):
         for item in plan.items:
             data = planner.resolve_data(item)
             if isinstance(data, torch.Tensor):
-                results.append(WriteResult(item.index, data.nbytes, host_copy(data)))
+                results.append(WriteResult(item.index, data.nbytes, download(data)))
             else:
                 results.append(WriteResult(item.index, len(data.getvalue()), data.getvalue()))
         return _completed_future(results)

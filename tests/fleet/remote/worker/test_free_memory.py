@@ -21,7 +21,7 @@ def driver(monkeypatch):
     driver = SimpleNamespace(free={"a": 1, "c": 3}, answers=threading.Event(), now=0.0)
     driver.answers.set()
 
-    def memory(handle):
+    def memory(handle, version):
         driver.answers.wait(DEADLINE_S)
         if handle not in driver.free:
             raise pynvml.NVMLError(pynvml.NVML_ERROR_GPU_IS_LOST)
