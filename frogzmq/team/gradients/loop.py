@@ -633,6 +633,8 @@ class GradientLoop(TrainingLoop):
             steps, reports, self.step, lambda spans: self.source.indices(self.epoch, spans)
         )
         for rank in self._checks.diverged(steps, reports, probe):
+            if self._empty_steps == self.step and not any(report.weight for report in reports):
+                raise ConfigError(NO_GRADIENT)  # the script trains in a way that the team cannot see
             self._logger.log_diverged(steps.names[rank], next_step)
             self._diverged |= rank == steps.view.rank
         if steps.view.rank in steps.retries.refuted and not self._loss_scaling.is_unshared:
