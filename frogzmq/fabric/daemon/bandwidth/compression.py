@@ -17,10 +17,12 @@ from frogzmq.fabric.wire.frames import ChunkHeader, dtype_hash
 
 CPU_S_PER_BYTE = 1e-9  # typical cost of compressing one outgoing byte and decompressing one incoming byte
 MAX_LINK_BPS = 3e9  # On a faster link, compressing a chunk takes longer than sending the bytes that it saves.
+MAX_HALVING_BPS = 1.5e9  # Up to here, compression that halves the traffic pays even without an idle core.
 # On a fast link, compression stops if less than this remains idle. Even a job that is limited by its CPUs has
 # some idle time, because the machines wait for each other.
 MIN_IDLE_CORES = 0.15
 HISTORY_BYTES = 64 << 20  # The weight of a sample falls to 1/e once this many further bytes were sent.
+SAVING_HISTORY_BYTES = 4 << 20  # The same for the savings, in bytes that were compressed.
 MIN_SAMPLE_BYTES = 1 << 20
 # Smaller chunks belong to short transfers, in which compression cannot overlap with sending.
 MIN_FAST_LINK_CHUNK_BYTES = 256 << 10
@@ -58,8 +60,9 @@ class FastLinkPolicy:
 
     If a core is idle while chunks are being sent, training is waiting for the link or does not need that
     core, so compression is free. If no core is idle, the transfer is limited by the CPU or hidden behind the
-    backward pass, so compression would only take time from training. It continues nevertheless while it
-    halves the traffic, because encrypting and sending the other half would take nearly as much CPU time.
+    backward pass, so compression would only take time from training. It is used nevertheless if it
+    halves the traffic, because encrypting and sending the other half would take nearly as much CPU time. An
+    occasional trial shows that. It is also used if the link is slow while busy, although it is rarely full.
 
     Samples are weighted by the bytes sent. Pauses between transfers therefore count for nothing, and the
     next job starts with the decision of the previous one. ``cores`` is the number that the peer may use.
@@ -70,18 +73,28 @@ class FastLinkPolicy:
         self._cores = cores
         self._clocks = CpuClocks(0.0, 0.0, 0.0)
         # Exponentially decaying sums
-        self._bytes = self._saved_bytes = self._busy_idle_s = 0.0
-        self._busy_bytes = self._busy_s = 0.0
+        self._bytes = self._busy_idle_s = self._busy_bytes = self._busy_s = 0.0
+        self._tried_bytes = self._saved_bytes = 0.0
+        self._bytes_until_trial = 0
+        self._link_bps = math.inf
+
+    def wants_compressed(self, size: int) -> bool:
+        if size < MIN_FAST_LINK_CHUNK_BYTES and self._link_bps >= SLOW_LINK_BPS:
+            return False
+        return self.compresses or (self._bytes_until_trial <= 0 and self._link_bps < MAX_HALVING_BPS)
+
+    def note_compressed(self, size: int, saved_bytes: int) -> None:
+        self._bytes_until_trial = HISTORY_BYTES
+        decay = math.exp(-size / SAVING_HISTORY_BYTES)
+        self._tried_bytes = self._tried_bytes * decay + size
+        self._saved_bytes = self._saved_bytes * decay + saved_bytes
 
     def start(self, clocks: CpuClocks) -> None:
         """Begin a sample after a pause."""
         self._clocks = clocks
 
-    def sample(self, clocks: CpuClocks, sent_bytes: int, busy_s: float, saved_bytes: int = 0) -> None:
-        """Update ``compresses``. ``busy_s`` is the time that the link needed, or 0 if that is unknown.
-
-        ``saved_bytes`` is how much more than ``sent_bytes`` would have been sent without compression.
-        """
+    def sample(self, clocks: CpuClocks, sent_bytes: int, busy_s: float) -> None:
+        """Update ``compresses``. ``busy_s`` is the time that the link needed, or 0 if that is unknown."""
         previous, self._clocks = self._clocks, clocks
         elapsed_s = clocks.wall_s - previous.wall_s
         if sent_bytes < MIN_SAMPLE_BYTES or elapsed_s <= 0:
@@ -94,16 +107,20 @@ class FastLinkPolicy:
         idle_s = min(cores_idle_s, elapsed_s - pause_s - (clocks.loop_s - previous.loop_s))
         decay = math.exp(-sent_bytes / HISTORY_BYTES)
         self._bytes = self._bytes * decay + sent_bytes
-        self._saved_bytes = self._saved_bytes * decay + saved_bytes
+        self._bytes_until_trial -= sent_bytes
         self._busy_idle_s = self._busy_idle_s * decay + max(idle_s, 0.0)
         self._busy_bytes = self._busy_bytes * decay + (sent_bytes if busy_s > 0 else 0)
         self._busy_s = self._busy_s * decay + busy_s
         has_backlog = self._busy_bytes >= self._bytes / 2
-        bytes_per_s = self._busy_bytes / self._busy_s if has_backlog else math.inf
-        needed_cores = MIN_IDLE_CORES + (0.0 if self.compresses else bytes_per_s * CPU_S_PER_BYTE)
-        if self.compresses and self._saved_bytes >= self._bytes:
-            needed_cores = 0.0
-        self.compresses = 8 * bytes_per_s < MAX_LINK_BPS and self._busy_idle_s >= needed_cores * self._busy_s
+        self._link_bps = 8 * self._busy_bytes / self._busy_s if has_backlog else math.inf
+        needed_cores = MIN_IDLE_CORES + (0.0 if self.compresses else self._link_bps / 8 * CPU_S_PER_BYTE)
+        if self._busy_idle_s >= needed_cores * self._busy_s:
+            max_bps = MAX_LINK_BPS
+        elif 2 * self._saved_bytes > self._tried_bytes:
+            max_bps = MAX_HALVING_BPS
+        else:
+            max_bps = SLOW_LINK_BPS
+        self.compresses = self._link_bps < max_bps
 
 
 def _width(name: str) -> int:

@@ -68,17 +68,23 @@ class _Departure:
 
 class ChunkSender:
     """Encodes and sends chunks. ``should_compress`` decides whether that saves time on the link to a peer.
+    ``on_compressed`` gets a chunk's size and the bytes that were saved.
 
     A task reads the payload from the buffer of its operation or message, which is reused once that has been
     closed. The tag or digest could then be valid for the wrong bytes, so such a chunk is discarded.
     """
 
     def __init__(
-        self, driver: Driver, transport: Transport, should_compress: Callable[[PeerId, ChunkHeader], bool]
+        self,
+        driver: Driver,
+        transport: Transport,
+        should_compress: Callable[[PeerId, ChunkHeader], bool],
+        on_compressed: Callable[[int, int], None],
     ) -> None:
         self._driver = driver
         self._transport = transport
         self._should_compress = should_compress
+        self._on_compressed = on_compressed
         self.compressor = Compressor()
         self.tasks = ChunkTasks(driver.workers)
         self._shared: tuple[object, Encryption] | None = None  # see ``_prepare_encryption``
@@ -141,6 +147,8 @@ class ChunkSender:
             self._start(chunk)
             return
         driver.core.stats.bytes_saved += saved_bytes
+        if chunk.compression is not None:
+            self._on_compressed(chunk.included_bytes, saved_bytes)
         if chunk.sparsify is not None:
             driver.core.count_sent_bytes(chunk.peer, chunk.header, chunk.included_bytes)
 

@@ -15,7 +15,6 @@ from frogzmq.fabric.core.connections.contact import AMPLE_BPS, address_of, is_lo
 from frogzmq.fabric.core.events import LinkReceived
 from frogzmq.fabric.core.plan.build import may_compress
 from frogzmq.fabric.daemon.bandwidth.compression import (
-    MIN_FAST_LINK_CHUNK_BYTES,
     CpuClocks,
     FastLinkPolicy,
     is_slow_link,
@@ -52,9 +51,9 @@ class PeerNetwork:
         self.transport = transport
         self.workers = workers
         self.uplink = transport.scheduler.uplink
-        self.sender = ChunkSender(driver, transport, self._should_compress)
         self.receiver = ChunkReceiver(driver)
         self.fast_link = FastLinkPolicy(usable_cpu_count())
+        self.sender = ChunkSender(driver, transport, self._should_compress, self.fast_link.note_compressed)
         self.on_up: Callable[[Identity, str], None]  # called with the peer and the endpoint of a new link
         self.on_link_change: list[Callable[[events.PeerUp | events.PeerDown], None]] = []
         self.rejected = transport.frames.rejected
@@ -63,7 +62,6 @@ class PeerNetwork:
         # Peer -> (its link, bytes sent on that link that have been reported to the core).
         self._reported_sent_bytes: dict[str, tuple[object, int]] = {}
         self._fast_until: dict[str, float] = {}  # by address
-        self._saved_bytes = 0  # by compression, until the last sample
         self.effects: EffectHandlers = {
             effects.Send: lambda effect: transport.send(effect.peer, effect.message),
             effects.SendOnLink: lambda effect: transport.send_link(effect.endpoint, effect.message),
@@ -153,8 +151,7 @@ class PeerNetwork:
         host = link.lane_set.host if link is not None else ""
         if host in self.uplink.site_hosts:
             return False
-        is_remote = host in self.uplink.rtt_s
-        if self.fast_link.compresses and is_remote and header.size >= MIN_FAST_LINK_CHUNK_BYTES:
+        if host in self.uplink.rtt_s and self.fast_link.wants_compressed(header.size):
             return True
         rate = self.core.me.uplink or self.core.measured_uplink
         contact = self.core.peers.contacts.get(peer)
@@ -233,8 +230,7 @@ class PeerNetwork:
         if not rate and self.transport.acks is not None and self.core.measured_uplink < AMPLE_BPS:
             rate = self.core.measured_uplink  # Without TCP statistics, the busy time is unknown.
         busy_s = 8 * sent_bytes / rate if rate else max(self.uplink.busy_s.values(), default=0.0)
-        saved_before, self._saved_bytes = self._saved_bytes, self.core.stats.bytes_saved
-        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s, self._saved_bytes - saved_before)
+        self.fast_link.sample(_read_cpu_clocks(), sent_bytes, busy_s)
 
     def _find_fastest_links(self, now: float, elapsed_s: float) -> None:
         for host, nbytes in self.uplink.acked_bytes.items():

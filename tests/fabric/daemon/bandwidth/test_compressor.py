@@ -134,18 +134,22 @@ class Machine:
             self.clocks = CpuClocks(
                 wall_s + 0.1, idle_s + max(idle - cost, 0) / 10, loop_s + (loop + cost) / 10
             )
-            saved_bytes = int(bps / 80 * (1 / self.ratio - 1)) if self.policy.compresses else 0
-            self.policy.sample(self.clocks, int(bps / 80), busy / 10, saved_bytes)
+            for _ in range(int(bps / 80) >> 20):
+                if self.policy.wants_compressed(1 << 20):
+                    self.policy.note_compressed(1 << 20, int((1 - self.ratio) * 2**20))
+            self.policy.sample(self.clocks, int(bps / 80), busy / 10)
             decisions.append(self.policy.compresses)
         return decisions
 
 
-@pytest.mark.parametrize(("ratio", "continues"), [(0.35, True), (0.85, False)])
-def test_compression_continues_without_an_idle_core_only_if_it_halves_the_traffic(ratio, continues) -> None:
-    machine = Machine(ratio=ratio)
-    assert not any(machine.run(1e9, idle=0))
-    assert machine.run(1e9, idle=1)[-1]
-    assert machine.run(1e9, idle=0)[-1] == continues
+def test_without_an_idle_core_compression_is_used_while_it_halves_the_traffic() -> None:
+    machine = Machine(ratio=0.35)
+    assert all(machine.run(1e9, idle=0)[1:])
+    machine.ratio = 0.85
+    assert not any(machine.run(1e9, idle=0)[1:])
+    machine.ratio = 0.35
+    assert machine.run(1e9, idle=0, samples=60)[-1]
+    assert not machine.run(2.5e9, idle=0)[-1]
 
 
 @pytest.mark.parametrize(
@@ -154,6 +158,7 @@ def test_compression_continues_without_an_idle_core_only_if_it_halves_the_traffi
         pytest.param({"bps": 1e9, "idle": 0.5}, True, id="training waits for the link"),
         pytest.param({"bps": 1e9, "idle": 0.35}, True, id="compression uses part of the idle time"),
         pytest.param({"bps": 2.5e9, "idle": 7.0}, True, id="spare cores"),
+        pytest.param({"bps": 1.5e8, "idle": 0.0, "busy": 0.5}, True, id="slow, but only half of the time"),
         pytest.param({"bps": 1e9, "idle": 0.2}, False, id="training needs the core"),
         pytest.param({"bps": 2e9, "idle": 7.0, "loop": 0.9}, False, id="the event loop is the limit"),
         pytest.param({"bps": 1e9, "idle": 7.0, "busy": 0.1}, False, id="bursts on a 10 Gbit/s link"),

@@ -47,7 +47,7 @@ class Link:
         core.refund_credit = lambda peer, cost: self.refunds.append((peer, cost)) or []
         self.driver = Driver(core, self.workers, lambda: 0.0, None)
         self.open_op(CHUNK.seq)
-        self.sender = ChunkSender(self.driver, one.transport, lambda peer, header: self.compresses)
+        self.sender = ChunkSender(self.driver, one.transport, lambda *_: self.compresses, lambda *_: None)
         connect_nodes(one, two)
         probes = count(1000)
 
