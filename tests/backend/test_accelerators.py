@@ -238,7 +238,7 @@ def call_while_the_device_is_busy(rank: int, store: Path) -> list[list[float]]:
     dist.all_reduce(torch.ones(1), group=other_group)
     barrier = dist.barrier(async_op=True)
     wait_until(barrier._op.is_done, "the barrier")
-    assert not (work.is_completed() or barrier.is_completed())
+    assert [work.is_completed(), barrier.is_completed()] == [False, False]
     is_idle.set()
     barrier.wait()
     results.append(tensors[0].tolist())

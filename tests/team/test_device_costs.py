@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from collections import Counter
 from copy import deepcopy
 from dataclasses import replace
@@ -173,7 +174,6 @@ def train_an_adapter(bits):
 
 def test_the_costs_of_a_step_with_many_tensors(members):
     for counts, gradient in results(members, *[partial(train_an_adapter, None)] * 2):
-        print(counts)
         assert gradient == pytest.approx((8.5 * 19 + 10.5 * 23) / 42)
         assert 0 < counts["kernels"] <= 100
         assert 0 < counts["waits"] <= 3
@@ -184,7 +184,6 @@ def test_the_costs_of_a_step_with_many_tensors(members):
 
 def test_the_device_quantizes_and_the_host_only_copies_the_errors(members):
     for counts, gradient in results(members, *[partial(train_an_adapter, 8)] * 2):
-        print(counts)
         assert gradient == pytest.approx((8.5 * 19 + 10.5 * 23) / 42, rel=0.01)
         assert counts["host floats"] == pytest.approx(3 * LORA_BYTES / 4, rel=1e-3)
         assert counts["largest on the device"] <= packing.MAX_PACKED_BYTES
@@ -243,6 +242,23 @@ def test_a_step_survives_a_fault_in_another_members_backward_pass(members, fault
     counts, _ = results(members, partial(train_with_a_fault, ""), partial(train_with_a_fault, fault))
     assert [each["samples"] for each in counts] == [12, 12 if fault == "memory" else 6, 12]
     assert counts[2]["sent"] == (0 if fault == "death" else MODEL_BYTES)
+
+
+def train_without_memory_for_a_bucket():
+    """Packing fails until the backward pass has released its memory."""
+
+    def pack(*args, pack=packing.pack):
+        if threading.current_thread().name == "frogzmq-gradients" and run.team._loop.member.is_computing:
+            raise torch.OutOfMemoryError
+        return pack(*args)
+
+    run, packing.pack = Run(), pack
+    return run.train()
+
+
+def test_a_bucket_for_which_the_device_has_no_room_is_sent_after_the_backward_pass(members):
+    counts, _ = results(members, train_without_memory_for_a_bucket, train_without_memory_for_a_bucket)
+    assert [(each["sent_early"], each["sent"]) for each in counts] == [(0, MODEL_BYTES)] * 2
 
 
 def train_with_changing_layers():

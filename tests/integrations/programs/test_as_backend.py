@@ -37,6 +37,14 @@ groups += mesh.get_all_groups()
 print("groups:", {type(group).__module__ for group in groups})
 weights = train(torch.nn.parallel.DistributedDataParallel) + train(fully_shard)
 torch.save(weights, f"{backend}-{dist.get_rank()}.pt")
+if backend == "nccl":  # A background save takes no turn in the sequence of the training's collectives.
+    import torch.distributed.checkpoint as dcp
+
+    calls = dist.group.WORLD._get_sequence_number_for_group()
+    for name in ("first", "second"):
+        dcp.async_save({"weight": weights[0]}, checkpoint_id=name).result()
+    dcp.load(loaded := {"weight": weights[0] * 0}, checkpoint_id="second", no_dist=True)
+    assert loaded["weight"].equal(weights[0]) and dist.group.WORLD._get_sequence_number_for_group() == calls
 dist.destroy_process_group()
 """
 ON_DEVICE = """
