@@ -175,8 +175,8 @@ def test_differences_are_named_in_a_large_model() -> None:
 def test_digests_ignore_strides_and_copy_only_pieces(monkeypatch) -> None:
     monkeypatch.setattr(digests, "PIECE_BYTES", 64)
     copied = []
-    copy = digests.host_copy
-    monkeypatch.setattr(digests, "host_copy", lambda each: copied.append(each.nbytes) or copy(each))
+    copy = digests.download
+    monkeypatch.setattr(digests, "download", lambda each: copied.append(each.nbytes) or copy(each))
     tensor = torch.randn(30, 5, 3).permute(2, 1, 0)
     digest = digests.tensor_digest(tensor.contiguous())
     assert not copied

@@ -152,7 +152,8 @@ def train_with_a_shared_scaler(enabled):
     model, optimizer = make_model()
     team = Team(model, optimizer, torch.amp.GradScaler("cpu", enabled=enabled))
     for _ in team.batches(ROWS, 48):
-        pass
+        team.backward(sum(weight.sum() for weight in model.parameters()), weight=1)
+        optimizer.zero_grad()
 
 
 def test_a_shared_scaler_that_one_member_has_disabled_is_refused_with_advice(scripted):

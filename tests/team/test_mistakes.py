@@ -157,9 +157,10 @@ def test_mistakes_with_micro_batches_are_explained(body: Any, expected: str) -> 
 
 
 def test_micro_batches_cannot_be_kept_for_a_later_step() -> None:
-    steps = list(make_team().batches(ROWS, 4, micro_batch_size=2))
-    with pytest.raises(ConfigError, match="belong to an earlier step"):
-        next(iter(steps[0]))
+    with closing(make_team().batches(ROWS, 2, micro_batch_size=1)) as steps:
+        earlier, _ = next(steps), next(steps)
+        with pytest.raises(ConfigError, match="belong to an earlier step"):
+            next(iter(earlier))
 
 
 def test_a_step_needs_a_backward_pass_outside_no_sync() -> None:
