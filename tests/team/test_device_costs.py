@@ -140,16 +140,16 @@ def test_each_value_crosses_the_bus_once_in_each_direction_through_pinned_memory
 
 
 PROJECTIONS = [(4096, 4096), (4096, 1024)] * 2 + [(4096, 14336), (4096, 14336), (14336, 4096)]
-LORA_SHAPES = [shape for inputs, outputs in PROJECTIONS * 32 for shape in ((16, inputs), (outputs, 16))]
-LORA_BYTES = 4 * sum(rows * columns for rows, columns in LORA_SHAPES)
+LORA_BYTES = 4 * 16 * 32 * sum(map(sum, PROJECTIONS))  # with rank 16
 
 
-def train_an_adapter(bits):
+def train_an_adapter(bits, rank):
     """Return the counts of an ordinary step with gradients like those of LoRA on an 8B model."""
     where = device.register()
     device.State.max_waits_per_step = 200
     changes.FULL_CHECKS = 0
-    model = nn.ParameterList(torch.zeros(shape, device=where) for shape in LORA_SHAPES)
+    shapes = [shape for inputs, outputs in PROJECTIONS * 32 for shape in ((rank, inputs), (outputs, rank))]
+    model = nn.ParameterList(torch.zeros(shape, device=where) for shape in shapes)
     team = Team(model, torch.optim.SGD(model.parameters()), exchange=bits and QuantizedState(bits=bits))
     copy_in, copy_out, apply = GroupHandle._copy_to_arena, Handle.copy, replica.Replica.apply
 
@@ -173,7 +173,7 @@ def train_an_adapter(bits):
 
 
 def test_the_costs_of_a_step_with_many_tensors(members):
-    for counts, gradient in results(members, *[partial(train_an_adapter, None)] * 2):
+    for counts, gradient in results(members, *[partial(train_an_adapter, None, 16)] * 2):
         assert gradient == pytest.approx((8.5 * 19 + 10.5 * 23) / 42)
         assert 0 < counts["kernels"] <= 100
         assert 0 < counts["waits"] <= 3
@@ -183,9 +183,9 @@ def test_the_costs_of_a_step_with_many_tensors(members):
 
 
 def test_the_device_quantizes_and_the_host_only_copies_the_errors(members):
-    for counts, gradient in results(members, *[partial(train_an_adapter, 8)] * 2):
+    for counts, gradient in results(members, *[partial(train_an_adapter, 8, 4)] * 2):
         assert gradient == pytest.approx((8.5 * 19 + 10.5 * 23) / 42, rel=0.01)
-        assert counts["host floats"] == pytest.approx(3 * LORA_BYTES / 4, rel=1e-3)
+        assert counts["host floats"] == pytest.approx(3 * LORA_BYTES / 16, rel=1e-3)
         assert counts["largest on the device"] <= packing.MAX_PACKED_BYTES
 
 
