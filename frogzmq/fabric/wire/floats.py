@@ -55,22 +55,22 @@ def compress_floats(data: bytes | memoryview, width: int) -> memoryview | None:
     element = f"<u{width}"
     used_bits = int(np.bitwise_or.reduce(np.frombuffer(data, element)))
     compressor = zstandard.ZstdCompressor(compression_params=HUFFMAN_PARAMS)
-    out = np.empty(4 * width + len(data), np.uint8)
-    lengths, position = out[: 4 * width].view("<u4"), 4 * width
+    planes: list[bytes | memoryview] = []
     for offset, is_used in enumerate(used_bits.to_bytes(width, "little")):
-        length = count if is_used else 0
-        if is_used:
-            # Read whole elements from the plane's offset and truncate them, because numpy vectorizes that
-            # cast but not a strided copy. The last read would extend past the data.
-            plane = out[position : position + count]
-            plane[:-1] = np.frombuffer(data, element, count - 1, offset)
-            plane[-1] = data[offset - width]
-            if len(compressed := compressor.compress(plane.data)) < MAX_PLANE_RATIO * count:
-                length = len(compressed)
-                plane.data[:length] = compressed
-        lengths[offset] = length
-        position += length
-    return out[:position].data if position < MAX_COMPRESSED_RATIO * len(data) else None
+        if not is_used:
+            planes.append(b"")
+            continue
+        # Read whole elements from the plane's offset and truncate them, because numpy vectorizes that cast
+        # but not a strided copy. The last read would extend past the data.
+        plane = np.empty(count, np.uint8)
+        plane[:-1] = np.frombuffer(data, element, count - 1, offset)
+        plane[-1] = data[offset - width]
+        compressed = compressor.compress(plane.data)
+        planes.append(compressed if len(compressed) < MAX_PLANE_RATIO * count else plane.data)
+    parts = [struct.pack(f"<{width}I", *map(len, planes)), *planes]
+    if sum(map(len, parts)) >= MAX_COMPRESSED_RATIO * len(data):
+        return None
+    return memoryview(b"".join(parts))
 
 
 def decompress_floats(compressed: bytes | memoryview, width: int, size: int) -> memoryview:

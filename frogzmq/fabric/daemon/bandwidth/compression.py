@@ -112,11 +112,15 @@ class FastLinkPolicy:
         self._busy_bytes = self._busy_bytes * decay + (sent_bytes if busy_s > 0 else 0)
         self._busy_s = self._busy_s * decay + busy_s
         has_backlog = self._busy_bytes >= self._bytes / 2
-        self._link_bps = 8 * self._busy_bytes / self._busy_s if has_backlog else math.inf
+        halves = 2 * self._saved_bytes > self._tried_bytes
+        if has_backlog:
+            self._link_bps = 8 * self._busy_bytes / self._busy_s
+        elif not (self.compresses and halves) or 8 * sent_bytes > MAX_HALVING_BPS * elapsed_s:
+            self._link_bps = math.inf  # otherwise, it is compression that keeps the queue short
         needed_cores = MIN_IDLE_CORES + (0.0 if self.compresses else self._link_bps / 8 * CPU_S_PER_BYTE)
         if self._busy_idle_s >= needed_cores * self._busy_s:
             max_bps = MAX_LINK_BPS
-        elif 2 * self._saved_bytes > self._tried_bytes:
+        elif halves:
             max_bps = MAX_HALVING_BPS
         else:
             max_bps = SLOW_LINK_BPS

@@ -145,6 +145,7 @@ class Machine:
 def test_without_an_idle_core_compression_is_used_while_it_halves_the_traffic() -> None:
     machine = Machine(ratio=0.35)
     assert all(machine.run(1e9, idle=0)[1:])
+    assert all(machine.run(7e8, idle=0, busy=0))
     machine.ratio = 0.85
     assert not any(machine.run(1e9, idle=0)[1:])
     machine.ratio = 0.35
