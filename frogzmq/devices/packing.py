@@ -59,7 +59,7 @@ def _moved_groups(pairs: Iterable[Pair]) -> Iterator[tuple[list[Tensor], list[Te
         if not is_ordinary(source):
             yield [target], [source.to(target.device)]
             continue
-        key = target.device, source.device, source.dtype
+        key = target.device, target.dtype, source.device, source.dtype
         targets, sources, size = waiting.get(key, ([], [], 0))
         if targets and size + source.nbytes > MAX_PACKED_BYTES:
             yield _move_sources(targets, sources)

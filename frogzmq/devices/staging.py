@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from frogzmq.base.background import BackgroundThread
+from frogzmq.base.platform import forks
 from frogzmq.devices.accelerator import need_one_thread
 from frogzmq.devices.conversion import Bytes, as_bytes, as_carrier_dtype
 from frogzmq.devices.streams import QueuedWork, current_streams
@@ -28,6 +29,9 @@ _deferred_write_backs: deque[Callable[[], None]] = deque()
 @cache
 def _copier(direction: str) -> BackgroundThread:
     return BackgroundThread(f"frogzmq-{direction}")
+
+
+forks.in_child(_copier.cache_clear)  # a forked child does not inherit the threads
 
 
 def _views(buffer: Bytes, tensors: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:

@@ -140,6 +140,22 @@ def test_tensors_that_share_memory_get_their_own_values():
     assert torch.equal(model.weight, saved["model"]["weight"])
 
 
+def overflow_in_every_step():
+    model, scaler = nn.Linear(2, 1), torch.amp.GradScaler("cpu", init_scale=2.0**120)
+    optimizer = torch.optim.SGD(model.parameters())
+    for x in Team(model, optimizer).batches(torch.full((8, 2), 1e9), 4):
+        scaler.scale(model(x).mean()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    return scaler.get_scale()
+
+
+def test_a_scaler_may_skip_all_steps_of_a_short_run(scripted):
+    (member,) = scripted.run(overflow_in_every_step)
+    assert member.value < 2.0**120
+
+
 def replay_whole_steps(steps):
     """Like a replayed graph, the step runs no hooks."""
     run = Run()

@@ -481,7 +481,8 @@ class GradientLoop(TrainingLoop):
             self._replica.undo_step()
         else:
             self._replica.apply(result["gradients"], result["scale"], result["buffers"])
-            self._empty_steps += not has_gradients(result)
+            # A scaler may skip all steps of a short run, as it would in one process.
+            self._empty_steps += not (has_gradients(result) or self._loss_scaling.is_unshared)
             if self._empty_steps == content.position.step and self._is_complete(content.position):
                 raise ConfigError(NO_GRADIENT)
         self.counted = result["counted"]
