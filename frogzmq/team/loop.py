@@ -404,7 +404,7 @@ class TrainingLoop(ABC):
             else:  # no backward pass has ended the step
                 if not parts:
                     self._loss_scaling.initialize()
-                self._gradients.remove_unused()
+                self._gradients.remove_spares()
                 self._complete_gradient()
 
     def _vary_sizes(self, parts: list[Spans]) -> None:
@@ -542,7 +542,7 @@ class TrainingLoop(ABC):
         if self._accumulator.in_pass and not self._in_team_backward:
             self._accumulator.end_pass()
             if self._is_final_pass:
-                self._gradients.remove_unused()
+                self._gradients.remove_spares()
                 self._complete_gradient()
 
     # ---------------------------------------------------------------------------------------- metrics

@@ -114,6 +114,35 @@ def test_a_parameter_that_no_member_used_has_no_gradient(scripted, size):
         assert member.value == [[[[1, 1]], None]] * 2
 
 
+def train_a_rare_layer(warms_up, steps=7, team_options=None):
+    """With zeros instead of None, AdamW goes on updating the second layer. Step 2 is skipped."""
+    torch.manual_seed(0)
+    model = nn.ModuleList(nn.Linear(6, 1, dtype=torch.float64) for _ in range(3))
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.5)
+    if warms_up:
+        model[2](IMAGES).sum().backward()
+        optimizer.zero_grad(set_to_none=False)
+    team = team_options and Team(model, optimizer, **team_options)
+    for images in (
+        team.batches(IMAGES, BATCH, steps=steps, shuffle=False) if team else IMAGES.split(BATCH)[:steps]
+    ):
+        step = int((images[0] == IMAGES).flatten(1).all(1).nonzero()) // BATCH
+        if step != 2:
+            sum(layer(images) for layer in model[: 2 if step in (0, 6) else 1]).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=False)
+    return list(model.parameters())
+
+
+@pytest.mark.parametrize("warms_up", [False, True])
+def test_a_gradient_of_zeros_survives_skipped_steps_and_a_resume(scripted, tmp_path, warms_up):
+    options = {"checkpoint": tmp_path / "run", "resume": "always"}
+    scripted.run(partial(train_a_rare_layer, warms_up, 3, options))
+    (resumed,) = scripted.run(partial(train_a_rare_layer, warms_up, 7, options))
+    assert "Loaded the checkpoint for step 3" in resumed.log
+    torch.testing.assert_close(resumed.value, train_a_rare_layer(warms_up))
+
+
 class Averages:
     """It keeps the tensors that it loads. At first, they are one tensor, and one of the model's."""
 

@@ -50,9 +50,9 @@ from frogzmq.team.totals import add_totals
 
 PROBE_INTERVAL_STEPS = 10  # how often members compare a few values of their parameters
 NO_GRADIENT = (
-    "No step of this run had a gradient, so the team has trained nothing. Call backward() on a finite loss "
-    "within the loop. Replaying a CUDA graph of the whole step hides its backward pass from the team. "
-    "Capture only the model, with torch.cuda.make_graphed_callables(), or only the optimizer's step."
+    "No step of this run had a gradient, so the team has trained nothing. In the loop, call backward() on a "
+    "finite loss that depends on the model's parameters. If you replay a CUDA graph of the whole step, the "
+    "team cannot see its backward pass. Capture only the model's kernels, or only the optimizer's step."
 )
 
 
@@ -483,12 +483,12 @@ class GradientLoop(TrainingLoop):
             self._replica.apply(result["gradients"], result["scale"], result["buffers"])
             # A scaler may skip all steps of a short run, as it would in one process.
             self._empty_steps += not (has_gradients(result) or self._loss_scaling.is_unshared)
-            if self._empty_steps == content.position.step and self._is_complete(content.position):
-                raise ConfigError(NO_GRADIENT)
         self.counted = result["counted"]
         self.skipped = result["skipped"]
         self.loss = result["loss"]
         self._skipped_samples += count(self.skipped)
+        if self._empty_steps == content.position.step and self._is_complete(content.position):
+            raise ConfigError(NO_GRADIENT)
         self._report_performance()
         if result["stop"]:
             member.notify(events.StopRequested(StopRequest(result["stop"]), at_once=True))

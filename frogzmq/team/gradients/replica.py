@@ -16,11 +16,13 @@ from frogzmq.devices.accelerator import accelerator_of, need_one_thread
 from frogzmq.devices.digests import sample_values
 from frogzmq.devices.packing import copy_all, host_copies
 from frogzmq.errors import ConfigError
+from frogzmq.fabric.wire.team import METADATA_KEY
 from frogzmq.team.accumulation import scale_gradients
 from frogzmq.team.gradients.buckets import BucketedGradients, BucketMemory
 from frogzmq.team.gradients.changes import EarlyChanges
 from frogzmq.team.gradients.drift import Probe
-from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, SharedState
+from frogzmq.team.setup.settings import plain_name
+from frogzmq.team.state.shared import REQUIRES_GRAD_KEY, WITH_GRADIENT_KEY, SharedState
 
 BUCKET_BYTES = 25 << 20  # as in DDP
 # A small model gets smaller buckets, so that most of its gradients are still sent during the backward pass.
@@ -92,6 +94,10 @@ class Replica:
         # The script may have added parameters to the optimizer since, and the state has that group.
         trainable = {*self._saved_trainable, *self._state.optimized()}
         state[REQUIRES_GRAD_KEY] = [name for name, weight in self.parameters.items() if weight in trainable]
+        if names := [
+            plain_name(name) for name, weight in self.parameters.items() if weight in self._with_gradient
+        ]:
+            state[METADATA_KEY][WITH_GRADIENT_KEY] = names
         return state
 
     def load(self, state: dict[str, Any], source: str) -> None:
@@ -108,6 +114,7 @@ class Replica:
 
     def start_step(self) -> None:
         self._saved_trainable = [weight for weight in self.parameters.values() if weight.requires_grad]
+        self._with_gradient = self._state.gradients.existing()
         self.saved_buffers = {name: buffer.detach().clone() for name, buffer in self.buffers().items()}
         self.changes.start_step()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from typing import Any
@@ -78,51 +78,68 @@ def _with_layout_of(weight: Tensor, value: Any) -> Any:
 
 
 class KeptGradients:
-    """Removes a model's gradients. A tensor that the script keeps between steps returns with zeros."""
+    """Removes a model's gradients. A tensor that the script keeps between steps returns with zeros.
+
+    An optimizer skips a parameter without a gradient, but not one with zeros. A tensor that returns only for
+    the sake of its identity is therefore a *spare*, which is removed again unless the step touches it.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._parameters: list[Tensor] = []
         self._at_start: dict[Tensor, weakref.ref[Tensor]] = {}  # by parameter, like the following
         self._removed: dict[Tensor, Tensor] = {}
-        self._returned: dict[Tensor, int] = {}  # the gradient's version at that time
+        self._spares: dict[Tensor, int] = {}  # the gradient's version when it returned
 
     def _is_kept(self, weight: Tensor) -> bool:
         return weight in self._at_start and self._at_start[weight]() is weight.grad
 
+    def existing(self) -> set[Tensor]:
+        """Return the parameters that have a gradient between steps."""
+        with_gradient = {weight for weight in self._parameters if weight.grad is not None}
+        return with_gradient | (self._removed.keys() - self._spares.keys())
+
+    def reset(self, existing: Container[Tensor] | None = None) -> None:
+        """Leave only these parameters with a gradient of zeros, or else those that have one already."""
+        self._parameters = list(self._model.parameters())
+        if existing is None:
+            existing = {weight for weight in self.existing() if not self.provide(weight).any()}
+        for weight in self._parameters:
+            if weight in existing:
+                self.provide(weight).detach().zero_()
+            elif weight.grad is not None or weight in self._removed:
+                self._removed[weight] = self.provide(weight)
+                self._removed[weight].detach().zero_()
+                self._spares[weight], weight.grad = 0, None
+
     def remove(self, parameters: Iterable[Tensor] | None = None) -> None:
-        """Set ``.grad`` to None within a step."""
+        """Set ``.grad`` to None for the rest of a step."""
         for weight in self._parameters if parameters is None else parameters:
             if weight.grad is not None and self._is_kept(weight):
                 weight.grad.detach().zero_()
-                self._removed.setdefault(weight, weight.grad)
+                self._removed[weight] = weight.grad
             weight.grad = None
 
-    def reset(self) -> None:
-        """Remove all gradients between steps, when the script may still keep any of them."""
-        self._parameters = list(self._model.parameters())
-        self._note_existing()
-        self.remove()
-
     def start_step(self) -> None:
-        self._returned = {weight: gradient._version for weight, gradient in self._removed.items()}
-        for weight, gradient in self._removed.items():
+        removed, self._removed = self._removed, {}
+        self._spares = {weight: removed[weight]._version for weight in self._spares if weight in removed}
+        for weight, gradient in removed.items():
             weight.grad = gradient
-        self._removed = {}
-        self._note_existing()
-
-    def _note_existing(self) -> None:
         pairs = ((weight, weight.grad) for weight in self._parameters)
         self._at_start = {weight: weakref.ref(gradient) for weight, gradient in pairs if gradient is not None}
 
-    def remove_unused(self) -> None:
-        """Remove the returned gradients that the step has not touched, because they stand for None."""
-        for weight, version in self._returned.items():
-            if weight.grad is not None and self._is_kept(weight) and weight.grad._version == version:
-                self.remove([weight])
+    def remove_spares(self) -> None:
+        untouched = [
+            weight
+            for weight, version in self._spares.items()
+            if weight.grad is not None and weight.grad._version == version
+        ]
+        self.remove(weight for weight in untouched if self._is_kept(weight))
 
     def provide(self, weight: Tensor) -> Tensor:
         """Return a parameter's gradient, which is uninitialized if there was none."""
+        self._spares.pop(weight, None)
+        removed = self._removed.pop(weight, None)
         if weight.grad is None:
-            weight.grad = self._removed.pop(weight) if weight in self._removed else torch.empty_like(weight)
+            weight.grad = torch.empty_like(weight) if removed is None else removed
         return weight.grad

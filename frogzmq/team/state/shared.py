@@ -34,6 +34,7 @@ from frogzmq.team.state.preflight import (
 )
 
 REQUIRES_GRAD_KEY = "requires grad"  # the names of the parameters that are not frozen
+WITH_GRADIENT_KEY = "with_gradient"  # in the metadata: those that have a gradient between steps
 
 _MAX_REPORTED_FIELDS = 12
 
@@ -293,7 +294,10 @@ class SharedState:
                         part.load_state_dict(reuse.place(state[name], part.state_dict()))
         unsaved = state.get(METADATA_KEY, {}).get("parameters", {})
         copy_all((weight, unsaved[name]) for name, weight in self._unsaved.items() if name in unsaved)
-        self.gradients.reset()
+        with_gradient = set(state.get(METADATA_KEY, {}).get(WITH_GRADIENT_KEY, ()))
+        self.gradients.reset(
+            {weight for weight, name in self._parameter_names().items() if name in with_gradient}
+        )
         if REQUIRES_GRAD_KEY in state:
             trainable = set(map(plain_name, state[REQUIRES_GRAD_KEY]))
             for parameter, name in self._parameter_names().items():
