@@ -17,6 +17,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from frogzmq.devices.transfers import moved, overwrite, upload
 
 MAX_PACKED_BYTES = 25 << 20  # bounds the additional memory on both sides
+FOREACH_TYPES = {Tensor, torch.nn.Parameter}  # another subclass may know only the ordinary operators
 
 Key = TypeVar("Key")
 Pair = tuple[Tensor, Tensor]  # a target and its source
@@ -42,6 +43,10 @@ def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
 
 def is_ordinary(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and not is_traceable_wrapper_subclass(tensor)
+
+
+def _supports_foreach(tensors: list[Tensor]) -> bool:
+    return FOREACH_TYPES.issuperset(map(type, tensors)) and not any(map(Tensor.is_inference, tensors))
 
 
 def _move_sources(targets: list[Tensor], sources: list[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
@@ -81,7 +86,7 @@ def copy_all(pairs: Iterable[Pair], factor: float = 1.0) -> None:
     """Overwrite each target with its source times ``factor``. The copies follow the current streams."""
     for targets, sources in _moved_groups(pairs):
         # A CPU multiplies each target while it is in the cache.
-        if (targets[0].is_cpu and factor != 1) or any(map(Tensor.is_inference, targets)):
+        if (targets[0].is_cpu and factor != 1) or not _supports_foreach(targets + sources):
             for target, source in zip(targets, sources, strict=True):
                 overwrite(target, source)
                 multiply_all([target], factor)
@@ -93,8 +98,13 @@ def copy_all(pairs: Iterable[Pair], factor: float = 1.0) -> None:
 
 
 def multiply_all(tensors: list[Tensor], factor: float) -> None:
-    if tensors and factor != 1:
+    if not tensors or factor == 1:
+        return
+    if _supports_foreach(tensors):
         torch._foreach_mul_(tensors, factor)
+    else:
+        for tensor in tensors:
+            tensor.mul_(factor)
 
 
 def are_finite(tensors: Iterable[Tensor]) -> bool:
@@ -106,7 +116,7 @@ def are_finite(tensors: Iterable[Tensor]) -> bool:
     sums: dict[torch.device, list[Tensor]] = {}
     for (device, dtype), group in groups.items():
         wide = torch.float32 if dtype == torch.float16 else None
-        if len(group) == 1 or device.type == "cpu":
+        if len(group) == 1 or device.type == "cpu" or not _supports_foreach(group):
             sums.setdefault(device, []).extend(tensor.sum(dtype=wide) for tensor in group)
         else:
             sums.setdefault(device, []).extend(torch._foreach_norm(group, 1, dtype=wide))

@@ -46,7 +46,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 import frogzmq
 from frogzmq.base import background
-from frogzmq.devices import accelerator
+from frogzmq.devices import accelerator, packing
 
 NAME = "testdevice"
 required = pytest.mark.skipif(
@@ -505,6 +505,7 @@ def register(like_mps: bool = False) -> torch.device:
     library.impl("empty_strided", partial(_allocate, aten.empty_strided.default), "PrivateUse1")
     library.impl("_copy_from", lambda source, target, *more: _copy(target, source, *more), "PrivateUse1")
     torch.accelerator.device_index = device_index
+    packing.FOREACH_TYPES.add(DeviceTensor)  # it stands for an ordinary tensor
     if not like_mps:
         torch.accelerator.current_stream = current_stream
         torch.accelerator.set_stream = set_stream
