@@ -53,9 +53,9 @@ def train(directory: Path, misses_result: bool) -> dict[str, Any]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
     peaks = []
 
-    def run(batches: Iterable[torch.Tensor]) -> None:
+    def run(batches: Iterable[torch.Tensor], backward: Any) -> None:
         for step, x in enumerate(batches):
-            (sum(each.sum() for each in model) * x.mean()).backward()
+            backward(sum(each.sum() for each in model) * x.mean(), len(x))
             optimizer.step()
             optimizer.zero_grad()
             if step == MISSED_STEP - 1:
@@ -64,12 +64,13 @@ def train(directory: Path, misses_result: bool) -> dict[str, Any]:
                 (directory / "applied").touch()
                 take_peak()  # recovery is not steady training
 
-    run([ROWS[:4]] * 2)
+    run([ROWS[:4]] * 2, lambda loss, _: loss.backward())
     alone = take_peak()
     team = frogzmq.Team(model, optimizer)
     if misses_result:
         miss_one_result(team, directory / "applied")
-    run(team.batches(ROWS, 4, steps=MISSED_STEP + 3))
+    # Without weights, the first step would be undone, which takes a copy of the state.
+    run(team.batches(ROWS, 4, steps=MISSED_STEP + 3), team.backward)
     peaks.append(take_peak())
     values = {float(limit) for each in model for limit in each.detach().aminmax()}
     return {"extra": max(peaks) - alone, "values": values}
