@@ -122,6 +122,7 @@ class BucketSender:
     def _post(self, bucket: ExactBucket, gradients: list[Tensor | None], queued: QueuedWork) -> None:
         started_at = time.perf_counter()
         if gradients := gradients.copy():  # `discard` may clear them
+            queued.wait()  # the previous step's uploads have then released their pinned memory
             with queued.followed(to_host=True):
                 source, is_finite = fill(bucket, gradients, self._factor)
             self.is_finite &= is_finite
