@@ -256,7 +256,7 @@ def train_without_memory_for_a_bucket():
     return run.train()
 
 
-def test_a_bucket_for_which_the_device_has_no_room_is_sent_after_the_backward_pass(members):
+def test_a_bucket_that_runs_out_of_device_memory_is_sent_after_the_backward_pass(members):
     counts, _ = results(members, train_without_memory_for_a_bucket, train_without_memory_for_a_bucket)
     assert [(each["sent_early"], each["sent"]) for each in counts] == [(0, MODEL_BYTES)] * 2
 

@@ -115,7 +115,7 @@ def test_a_parameter_that_no_member_used_has_no_gradient(scripted, size):
 
 
 def train_a_rare_layer(warms_up, steps=7, team_options=None):
-    """With zeros instead of None, AdamW goes on updating the second layer. Step 2 is skipped."""
+    """With zeros instead of None, AdamW continues to update the second layer. Step 2 is skipped."""
     torch.manual_seed(0)
     model = nn.ModuleList(nn.Linear(6, 1, dtype=torch.float64) for _ in range(3))
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.5)

@@ -85,7 +85,7 @@ class GradientLoop(TrainingLoop):
         self._has_taken_over = False  # samples of an overdue member, in the current step
         self._step_without_idle: int | None = None
         self._diverged = False
-        self._empty_steps = 0  # that this member has seen end without a gradient
+        self._empty_steps = 0  # the steps that this member has seen end without a gradient
         self._has_updated = False  # whether an optimizer has begun its step in the current iteration
         self._asks_for_epoch_end: bool | None = None  # whether the script does; None before its first step
         self._before_epoch_end: Content | None = None  # see ``_end_skipped_epoch``

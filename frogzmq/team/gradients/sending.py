@@ -29,7 +29,7 @@ from frogzmq.fabric.client.progress import progress
 from frogzmq.fabric.client.segments import Series
 from frogzmq.team.gradients.buckets import ExactBucket, as_real, with_zeros
 
-MAX_BYTES_AHEAD = 40 << 20  # that the peer has not summed yet; more than it works on at a time
+MAX_BYTES_AHEAD = 40 << 20  # The limit on posted bytes without a result. It exceeds the segments in flight.
 
 
 def fill(bucket: ExactBucket, gradients: Sequence[Tensor | None], factor: float) -> tuple[Tensor, bool]:
@@ -62,7 +62,7 @@ class BucketSender:
 
     Attributes:
         streams: The streams that compute the gradients.
-        is_finite: Whether the buckets that were posted are.
+        is_finite: Whether the buckets that were posted are free of NaN and infinity.
         delay_s: The time for which the host's work has held up the backward pass.
     """
 
@@ -128,7 +128,7 @@ class BucketSender:
             self.is_finite &= is_finite
         else:
             source = bucket.flat.zero_()
-        if bucket.device.type != "cpu":  # that has waited for the backward pass
+        if bucket.device.type != "cpu":  # the copy has included the wait for the backward pass
             started_at = time.perf_counter()
         if self._group.size == 1:
             bucket.flat.copy_(source)
